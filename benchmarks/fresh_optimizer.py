@@ -16,7 +16,7 @@ from unittest.mock import patch
 from gossamer.recipe.loading import load_recipe, variant
 from gossamer.recipe.validation import prepare
 from gossamer.sim.simulate import simulate
-from gossamer.training.optimizers import InnerOptimizer
+from gossamer.training.optimizers.inner import InnerOptimizer
 
 RESET = 210
 ROUND = 30

@@ -24,7 +24,7 @@ from gpu_runs import checks, timings
 from gpu_runs.programs.shapes import SHAPES
 from gpu_runs.runner import Runner
 
-from gossamer.core.cgroups import usable_cores
+from gossamer.core.process.cgroups import usable_cores
 
 GROUPS = {"checks": tuple(checks.CHECKS), **timings.GROUPS}
 PARTS = (*timings.NAMES, *checks.CHECKS)

@@ -47,7 +47,7 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.core.run_files import worker_name
+from gossamer.core.files.run_files import worker_name
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.methods import RECOMMENDED
 from gossamer.sim.listener import NullListener

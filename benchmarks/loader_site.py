@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from gossamer import join
-from gossamer.core.host_memory import return_unused_memory
+from gossamer.core.tensors.host_memory import return_unused_memory
 
 INNER_STEPS, ROUNDS_IN_EPOCH, TENSORS = 6, 2, 96
 

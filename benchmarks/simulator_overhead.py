@@ -25,7 +25,7 @@ from gossamer import Measure, TextTask, Training, simulate
 from gossamer.methods import build_method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.optimizers import learning_rate_at
+from gossamer.training.optimizers.inner import learning_rate_at
 from gossamer.training.task import Prepares, Task
 
 METHODS = ("local_sgd", "diloco", "GlobalM1LocalM2")

@@ -36,7 +36,7 @@ from torch.distributed.fsdp import fully_shard
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import gossamer as gm
-from gossamer.core.host_memory import return_freed_memory, return_unused_memory
+from gossamer.core.tensors.host_memory import return_freed_memory, return_unused_memory
 from gossamer.lab.plan.estimate import estimate
 from gossamer.lab.plan.question import build_question
 from gossamer.methods import build_method

@@ -31,7 +31,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.comm.state import state_tensors
-from gossamer.core.host_memory import return_freed_memory
+from gossamer.core.tensors.host_memory import return_freed_memory
 from gossamer.methods import build_method
 from gossamer.training.settings import Training
 

@@ -36,7 +36,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from zero_engine import import_deepspeed, zero_engine
 
 import gossamer as gm
-from gossamer.core.host_memory import return_freed_memory
+from gossamer.core.tensors.host_memory import return_freed_memory
 from gossamer.methods import RECOMMENDED
 
 STAGES = {"fsdp2": None, "zero2": 2, "zero3": 3}

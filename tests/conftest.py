@@ -34,7 +34,7 @@ from torch.utils._python_dispatch import (
 )
 
 from gossamer.comm.codec import kernels
-from gossamer.core.gc_tuning import YOUNG_MAX
+from gossamer.core.process.gc_tuning import YOUNG_MAX
 from gossamer.notices import StderrHandler, _current, notify_once
 from harnesses import tiers
 from harnesses import warm_python as warm

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from gossamer.comm.codec.kernels import load_kernels
 from gossamer.comm.context import Round
-from gossamer.core.run_files import EMA_STEPS
+from gossamer.core.files.run_files import EMA_STEPS
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.shared_start import share_start
 from gossamer.runtime.transfer.best_model import share_best

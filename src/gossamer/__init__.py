@@ -18,8 +18,8 @@ except ImportError:
     ) from None
 
 from gossamer.cluster.outcome import report_uncaught_refusal
-from gossamer.core import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
-from gossamer.core.exit_codes import note_exit_codes
+from gossamer.core.process import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
+from gossamer.core.process.exit_codes import note_exit_codes
 from gossamer.version import __version__
 
 if TYPE_CHECKING:

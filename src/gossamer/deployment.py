@@ -12,7 +12,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.net.link_options import known_rate
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.core.class_loading import reference_to
-from gossamer.core.files import digest_of_files
+from gossamer.core.files.atomic import digest_of_files
 from gossamer.methods.auto_outer import is_auto, outer_note
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values

@@ -27,7 +27,7 @@ OF_OTHER_PROGRAMS = {  # whose errors have no types, such as ssh, torchrun or a 
     "launch/ssh/connection/login.py": 2,
     "launch/ssh/connection/transfer.py": 2,
     "launch/tracebacks.py": 2,
-    "core/limits.py": 1,
+    "core/checks.py": 1,
 }
 ONLY_FOR_DISPLAY = {  # they shorten a line, or keep it from being shown twice
     "cluster/relay/tunnels.py": 1,

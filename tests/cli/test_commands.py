@@ -15,7 +15,7 @@ import pytest
 
 import gossamer as package
 from gossamer import cli
-from gossamer.core.checkpoint_folders import seal
+from gossamer.core.files.checkpoint_folders import seal
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.errors import Interrupted as GossamerInterrupted
 from gossamer.lab.experiments.demo import demo_runs

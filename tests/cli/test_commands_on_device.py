@@ -28,11 +28,11 @@ gc.disable()
 import toy_device
 toy_device.register()
 import gossamer.cli, gossamer.cluster.process.worker, gossamer.launch.recipe_session, torch._dynamo
-import gossamer.tasks.text, gossamer.core.gc_tuning
+import gossamer.tasks.text, gossamer.core.process.gc_tuning
 gossamer.cli.parser()
 gossamer.tasks.text.TextTask().read()
 gc.freeze()
-gc.set_threshold(gossamer.core.gc_tuning.YOUNG_MAX)
+gc.set_threshold(gossamer.core.process.gc_tuning.YOUNG_MAX)
 gc.enable()
 """
 

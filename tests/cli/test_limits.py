@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.core import limits
-from gossamer.core.limits import NESTING_MAX, NestedTooDeeply, parse_nested
-from gossamer.core.text_files import parse_toml
+from gossamer.core import checks
+from gossamer.core.checks import NESTING_MAX, NestedTooDeeply, parse_nested
+from gossamer.core.files.text_files import parse_toml
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import load_recipe
 from gossamer.recipe.overrides import parse_value
@@ -59,12 +59,12 @@ def test_more_processes_than_memory_holds_are_not_launched(
 
 
 def test_the_limits_themselves_are_allowed() -> None:
-    simulated = load_recipe(Path("digits"), [f"train.workers={limits.WORKERS_MAX}"])
-    assert simulated.train.workers == limits.WORKERS_MAX
-    real = [f"train.workers={limits.CLUSTER_WORKERS_MAX}", "run.world=cluster"]
-    assert load_recipe(Path("digits"), real).train.workers == limits.CLUSTER_WORKERS_MAX
-    entries = entries_of(["diloco"], seeds=range(limits.RUNS_MAX))
-    assert len({entry.folder for entry in entries}) == limits.RUNS_MAX
+    simulated = load_recipe(Path("digits"), [f"train.workers={checks.WORKERS_MAX}"])
+    assert simulated.train.workers == checks.WORKERS_MAX
+    real = [f"train.workers={checks.CLUSTER_WORKERS_MAX}", "run.world=cluster"]
+    assert load_recipe(Path("digits"), real).train.workers == checks.CLUSTER_WORKERS_MAX
+    entries = entries_of(["diloco"], seeds=range(checks.RUNS_MAX))
+    assert len({entry.folder for entry in entries}) == checks.RUNS_MAX
 
 
 def test_nesting_is_counted_exactly() -> None:
@@ -102,7 +102,7 @@ def test_an_allocation_that_fails_is_no_traceback(
 def test_the_manual_states_each_limit() -> None:
     page = (Path(__file__).parents[2] / "docs/reference/what-works.md").read_text(encoding="utf-8")
     section = page.partition("## Limits")[2]
-    for name, most in vars(limits).items():
+    for name, most in vars(checks).items():
         if name.endswith("_MAX") and not name.startswith("_"):
             stated = f"| {most >> 20} MiB" if "BYTES" in name else f"| {most:,}"
             assert ("| 2^64 - 1" if name == "WHOLE_NUMBER_MAX" else stated) in section, name

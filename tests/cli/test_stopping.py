@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
-from gossamer.core.signals import leave_signals_to_parent, signals_call, signals_held_back
+from gossamer.core.process.signals import leave_signals_to_parent, signals_call, signals_held_back
 from gossamer.lab.experiments.single import stopping_on_signals
 from gossamer.report.run_folder import RunFolder
 

@@ -17,7 +17,7 @@ from gossamer.cluster.program_fingerprint import (
     record_program,
     recorded_program,
 )
-from gossamer.core.command_lines import without_values
+from gossamer.core.redaction import without_values
 from gossamer.runtime.membership.protocol import Declaration, ProgramFingerprint, Stage
 from gossamer.runtime.membership.spec import EventRefused
 

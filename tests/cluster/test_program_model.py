@@ -11,7 +11,7 @@ from torch import nn
 from gossamer.cluster.program_model import save_program_model
 from gossamer.cluster.storage.pretrained import saved_tensor
 from gossamer.cluster.storage.read_back import read_back
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.stored_tensors import StoredTensors
 
 
 class Pickling(nn.Sequential):

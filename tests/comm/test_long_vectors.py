@@ -17,7 +17,7 @@ from gossamer.comm.mixing.merge import mean_of
 from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.rules import Rules
 from gossamer.comm.segments import SEGMENT_VALUES_MIN, SEGMENTS_MAX
-from gossamer.core.heartbeat import listening
+from gossamer.core.process.heartbeat import listening
 from gossamer.errors import CollectiveFailed, NonFiniteError, PayloadCorrupt
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.runtime.context import WorkerContext

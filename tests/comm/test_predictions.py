@@ -13,7 +13,7 @@ from gossamer.comm.divergence import js_distance
 from gossamer.comm.predictions import group_js_distance
 from gossamer.runtime.context import WorkerContext
 from gossamer.tasks.toy import TinyMLP
-from gossamer.training.probes import log_probabilities
+from gossamer.training.forward_passes import log_probabilities
 from harnesses.damage import DAMAGES, Damage, damaging
 from harnesses.simulated_workers import run_workers
 

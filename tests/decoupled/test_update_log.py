@@ -20,7 +20,7 @@ from gossamer.comm.coding import Encoding
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.rules import Rules
 from gossamer.comm.tasks import in_background
-from gossamer.core.run_files import UPDATE_LOG
+from gossamer.core.files.run_files import UPDATE_LOG
 from gossamer.decoupled.letters import LOST
 from gossamer.decoupled.messages import Weights
 from gossamer.decoupled.storage.log_index import LogEntry, Stamp

@@ -97,7 +97,7 @@ def test_a_container_has_the_cores_of_its_quota(
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
-    monkeypatch.setattr("gossamer.core.cgroups._groups", lambda _: [tmp_path])
+    monkeypatch.setattr("gossamer.core.process.cgroups._groups", lambda _: [tmp_path])
     for quota, cores in (("max 100000", 8), ("250000 100000", 2), ("50000 100000", 1)):
         (tmp_path / "cpu.max").write_text(quota)
         assert pool.usable_cores() == cores

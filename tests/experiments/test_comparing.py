@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from gossamer.cli.compare import run_comparison
-from gossamer.core.checkpoint_folders import seal
+from gossamer.core.files.checkpoint_folders import seal
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.lab.experiments import runner as side_by_side
 from gossamer.lab.experiments.tuning import TunedRange, propose

@@ -5,8 +5,8 @@ from pathlib import Path
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.comm.context import MethodState
-from gossamer.core.checkpoint_folders import LOCK
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.checkpoint_folders import LOCK
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.methods import build_method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica

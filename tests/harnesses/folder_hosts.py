@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 
 from gossamer import __version__
-from gossamer.core.checkpoint_folders import seal
-from gossamer.core.run_files import round_name
+from gossamer.core.files.checkpoint_folders import seal
+from gossamer.core.files.run_files import round_name
 from gossamer.launch.ssh.host import folders
 from harnesses.polling import wait_until
 from harnesses.ssh_hosts import put

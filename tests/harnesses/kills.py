@@ -21,9 +21,9 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import syncer_folder, worker_folder
 from gossamer.cluster.storage.checkpoint import OWNER, SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.tape import TAPE
-from gossamer.core.checkpoint_folders import LOCK
-from gossamer.core.metrics_file import METRICS
-from gossamer.core.run_files import NEEDS, RESERVED
+from gossamer.core.files.checkpoint_folders import LOCK
+from gossamer.core.files.metrics_file import METRICS
+from gossamer.core.files.run_files import NEEDS, RESERVED
 from harnesses.polling import wait_until
 from harnesses.processes import Cluster, Process
 

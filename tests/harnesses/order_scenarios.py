@@ -18,7 +18,7 @@ from typing import Any
 from safetensors.torch import load_file
 
 from gossamer.cluster.coordinator.client import Client
-from gossamer.core.run_files import FINAL, worker_folder
+from gossamer.core.files.run_files import FINAL, worker_folder
 from gossamer.runtime.membership.protocol import Status
 from harnesses import order_site
 from harnesses.order_site import BATCH, EXAMPLES, OWN

@@ -281,7 +281,7 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     toy_device.register().free_bytes = case.free_bytes
     torch.autograd.set_multithreading_enabled(False)  # the warm Python has no thread for the device
     assert gm.join  # imports the modules whose branches for CUDA are to run
-    patch("gossamer.core.pinned.BYTES_LEAST", 1).start()  # as in a large model
+    patch("gossamer.core.tensors.streams.BYTES_LEAST", 1).start()  # as in a large model
     patch("gossamer.runtime.guard.updates._ESTIMATED_MIN", 0).start()
     case.patch_link(ExitStack())
     loans = _noted_loans()

@@ -28,7 +28,7 @@ from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
 from gossamer.cluster.storage.checked_tensors import CheckedTensors
 from gossamer.cluster.storage.tensor_file import Checksums, write_tensors, write_with_checksums
 from gossamer.comm.mixing.fragments import equal_fragments
-from gossamer.core.checkpoint_folders import read_sealed
+from gossamer.core.files.checkpoint_folders import read_sealed
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.notices import Channel
 from gossamer.program.engine.closure import ClosureEngine

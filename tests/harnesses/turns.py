@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.job import Losses, Queued
-from gossamer.core.streams import finish_queued
+from gossamer.core.tensors.streams import finish_queued
 from gossamer.program.engine.engine import UserEngine
 from gossamer.program.engine.exchange import Exchange
 from gossamer.program.engine.handoff import EndOfPart

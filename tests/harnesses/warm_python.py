@@ -112,7 +112,7 @@ def _import_all() -> None:
 
     import gossamer
     from gossamer.cluster.job import Job
-    from gossamer.core.gc_tuning import YOUNG_MAX
+    from gossamer.core.process.gc_tuning import YOUNG_MAX
     from gossamer.methods import DiLoCo
     from gossamer.tasks.text import TextTask
     from gossamer.tasks.toy import TinyMLP

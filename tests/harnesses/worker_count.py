@@ -2,7 +2,7 @@
 
 import os
 
-from gossamer.core.cgroups import usable_cores
+from gossamer.core.process.cgroups import usable_cores
 from gossamer.runtime.memory import free_host_bytes
 
 WAITING_WORKERS = 2  # beyond one for each core, as many tests wait for their processes

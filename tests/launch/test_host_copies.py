@@ -18,12 +18,11 @@ from safetensors.torch import save_file
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import select_newest
-from gossamer.core.checkpoint_folders import seal
-from gossamer.core.run_files import EMA_STEPS, REVISED_ELSEWHERE, round_name
+from gossamer.core.files.checkpoint_folders import seal
+from gossamer.core.files.run_files import EMA_STEPS, REVISED_ELSEWHERE, round_name
 from gossamer.launch.ssh.connection import transfer
 from gossamer.launch.ssh.connection.login import ConnectionLost, shell_on
 from gossamer.launch.ssh.connection.node import Node, nodes_of
-from gossamer.launch.ssh.fetching import download as host_disk
 from gossamer.launch.ssh.fetching.download import Copy, Download, billed
 from gossamer.launch.ssh.fetching.models import fetch_model
 from gossamer.launch.ssh.host import code_copy, file_lists
@@ -116,7 +115,9 @@ def tapped(run: Run, monkeypatch: pytest.MonkeyPatch, *, only_rsync: bool = Fals
     monkeypatch.setattr(transfer, "_remote_shell", lambda n: f"{{ {shell(n)}; }} | tee -a {wire}")
     if not only_rsync:
         tap = ["sh", "-c", f'"$@" | tee -a {wire}', "sh"]
-        monkeypatch.setattr(host_disk, "shell_on", lambda host: [*tap, *shell_on(host)])
+        monkeypatch.setattr(
+            "gossamer.launch.ssh.fetching.download.shell_on", lambda host: [*tap, *shell_on(host)]
+        )
     return wire
 
 
@@ -295,7 +296,7 @@ def test_a_delivered_model_comes_from_all_hosts_that_have_it(
     shells = {host: shell_on(host) for host in "ab"}
     if other in ("equal", "stalled"):  # one host never sends a piece
         shells["b" if other == "stalled" else "a"] = ["sh", "-c", "while read line; do :; done"]
-    monkeypatch.setattr(host_disk, "shell_on", shells.get)
+    monkeypatch.setattr("gossamer.launch.ssh.fetching.download.shell_on", shells.get)
     home = run.root / "home"
     home.mkdir()
     assert fetch_model(home, Download(run.nodes("a,b")))
@@ -316,7 +317,7 @@ def test_a_file_that_changes_during_its_download_arrives_as_it_is_then(
         there.write_bytes(random.Random(1).randbytes(2_400_000))
         return shell_on(host)
 
-    monkeypatch.setattr(host_disk, "shell_on", rewrite_first)
+    monkeypatch.setattr("gossamer.launch.ssh.fetching.download.shell_on", rewrite_first)
     Download().fetch(run.nodes("a,b")[1], "run", run.root / "home", ["weights"])
     assert files_below(run.root / "home") == {"weights"}
     assert (run.root / "home/weights").read_bytes() == there.read_bytes()

@@ -19,7 +19,7 @@ from gossamer.cluster.process import shutdown
 from gossamer.cluster.process.ending import Ending
 from gossamer.cluster.process.late_sites import waiting_in
 from gossamer.cluster.process.user_syncer import UserSyncerProcess
-from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files.checkpoint_folders import complete
 from gossamer.decoupled.default.message_size import MessageSizes
 from gossamer.errors import Interrupted, TooLate
 from gossamer.notices import notify_once

@@ -16,7 +16,7 @@ from gossamer.cli.processes import run_process
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import issue
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.core.checkpoint_folders import read_sealed, seal
+from gossamer.core.files.checkpoint_folders import read_sealed, seal
 from gossamer.errors import CheckpointError, TooLate
 from gossamer.launch.supervisor import parse_event
 from gossamer.methods import build_method

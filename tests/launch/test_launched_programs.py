@@ -18,7 +18,7 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.certs import issue
 from gossamer.cluster.settings import ClusterSettings
-from gossamer.core.checkpoint_folders import FolderLock, complete, seal
+from gossamer.core.files.checkpoint_folders import FolderLock, complete, seal
 from gossamer.errors import ConfigError
 from gossamer.launch.program_session import new_run, stopped_run
 from gossamer.launch.programs import SiteProgram

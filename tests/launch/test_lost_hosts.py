@@ -16,7 +16,7 @@ from gossamer import cli
 from gossamer.cli.hosts import ending, launch_hosts
 from gossamer.cluster.coordinator.collector import not_delivered
 from gossamer.cluster.coordinator.store import Store
-from gossamer.core.run_files import REVISED_ELSEWHERE
+from gossamer.core.files.run_files import REVISED_ELSEWHERE
 from gossamer.core.shell import print_note
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.site_file import STORE_FILE, read_site_file

@@ -14,7 +14,7 @@ from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.store import Store, peek_state
 from gossamer.cluster.storage.abandoned import write_rollbacks
 from gossamer.cluster.storage.selection import read_label
-from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files.checkpoint_folders import complete
 from gossamer.launch import places, site_session, supervisor
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import read_site_file

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from gossamer.core.checkpoint_folders import is_locked
+from gossamer.core.files.checkpoint_folders import is_locked
 from harnesses import lost_hosts
 from harnesses.launching import PATIENCE_S
 from harnesses.polling import wait_until

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.net import certs
-from gossamer.core.checkpoint_folders import FolderLock
+from gossamer.core.files.checkpoint_folders import FolderLock
 from gossamer.core.fingerprint import fingerprint
 from gossamer.launch.site_file import read_site_file
 from gossamer.launch.site_programs import SiteOptions, SitePrograms

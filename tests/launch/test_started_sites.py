@@ -14,7 +14,7 @@ import pytest
 from safetensors.torch import load_file
 
 from gossamer.cluster.outcome import Outcome
-from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files.checkpoint_folders import complete
 from gossamer.launch import site_session
 from gossamer.launch.programs import SiteProgram
 from gossamer.notices import notify

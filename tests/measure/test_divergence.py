@@ -14,7 +14,7 @@ from torch import Tensor
 from gossamer.comm import divergence
 from gossamer.comm.divergence import js_distance, js_distance_matrix, js_divergence_mway
 from gossamer.errors import ConfigError
-from gossamer.training.probes import log_probabilities
+from gossamer.training.forward_passes import log_probabilities
 
 
 def kl_bits(p: np.ndarray, q: np.ndarray) -> float:

@@ -19,9 +19,9 @@ from gossamer.runtime.measure.sensitivity import (
     rank_blocks,
     recipe_fragment,
 )
-from gossamer.training.blocks import Block, blocks_of
+from gossamer.training.forward_passes import log_probabilities
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.probes import log_probabilities
+from gossamer.training.model.parts import Block, blocks_of
 
 NUM_WORKERS = 3
 

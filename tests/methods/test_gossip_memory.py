@@ -11,7 +11,7 @@ from gossamer import simulate
 from gossamer.comm import reuse
 from gossamer.comm.coding import Encoding
 from gossamer.comm.reuse import reusing_memory
-from gossamer.core import host_memory
+from gossamer.core.tensors import host_memory
 from gossamer.methods import build_method
 from gossamer.outer.nesterov import nesterov_step_, nesterov_step_towards_
 from gossamer.tasks.toy import PureNoise

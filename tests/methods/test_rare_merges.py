@@ -16,7 +16,7 @@ from gossamer.outer.rule import OuterValues
 from gossamer.outer.zero_pages import lazy_zeros_like
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.step_factor import Scaling
+from gossamer.training.scaling.step_factor import Scaling
 from harnesses.decoupled_runs import run
 
 DIVIDED = IntervalRule(0.5, lowers_inner_rate=True)

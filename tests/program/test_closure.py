@@ -16,7 +16,7 @@ from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods import Method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.optimizers import learning_rate_at
+from gossamer.training.optimizers.inner import learning_rate_at
 from gossamer.training.settings import Training
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled

@@ -36,7 +36,7 @@ from gossamer.program.loaders.batch_division import BatchDivision, MicroBatchLim
 from gossamer.program.schedule.rate_checks import OwnCounterCheck
 from gossamer.program.state.offloading import is_offloaded
 from gossamer.program.state.optimizer import UserOptimizer
-from gossamer.training.optimizers import InnerOptimizer
+from gossamer.training.optimizers.inner import InnerOptimizer
 from harnesses.decoupled_runs import run as simulate
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 

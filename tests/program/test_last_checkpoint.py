@@ -23,9 +23,9 @@ from gossamer.cluster.process.ending import Ending
 from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
 from gossamer.cluster.storage import checkpoint, host_copies
 from gossamer.cluster.storage.home import Home
-from gossamer.core.checkpoint_folders import complete, read_sealed
-from gossamer.core.run_files import FINAL
-from gossamer.core.urls import COPIED_TO
+from gossamer.core.files.checkpoint_folders import complete, read_sealed
+from gossamer.core.files.run_files import FINAL
+from gossamer.core.redaction import COPIED_TO
 from gossamer.errors import RunFailed
 from harnesses.checkpoints import damage
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossamer.core.versions import RELEASES, check_versions
+from gossamer.core.private import RELEASES, check_versions
 from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback
 

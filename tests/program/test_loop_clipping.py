@@ -15,7 +15,7 @@ from torch.nn.utils import clip_grad_norm_
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.schedule.loop_clipping import LoopClipping
 from gossamer.program.schedule.scaled_steps import LoopNoise, ScaledSteps
-from gossamer.training.step_factor import Scaling
+from gossamer.training.scaling.step_factor import Scaling
 
 
 def clipped(parameter, gradient, max_norm=1.0):

@@ -28,7 +28,7 @@ from gossamer.program.state.ema import Ema
 from gossamer.program.state.kept_state import KeptState
 from gossamer.program.state.optimizer import UserOptimizer
 from gossamer.report.exporting import export_run
-from gossamer.training.watch import trainable_averages
+from gossamer.training.model.watch import trainable_averages
 from harnesses.engines import engine_of
 from harnesses.joining import coordinator
 from harnesses.notices import Notices

@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import gossamer as gm
 from gossamer.cluster.storage.selection import read_label
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.run_files import worker_folder
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.run_files import worker_folder
 from gossamer.program.loaders import streams
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files.checkpoint_folders import complete
 from gossamer.methods import RECOMMENDED
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.ema import Ema

@@ -12,13 +12,13 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.cluster.storage.selection import read_label
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.run_files import worker_folder
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.run_files import worker_folder
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.schedule.scaled_steps import ScaledSteps
 from gossamer.runtime.order.queue import StepQueue
-from gossamer.training.step_factor import Scaling
+from gossamer.training.scaling.step_factor import Scaling
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.thread_sites import thread_sites
 

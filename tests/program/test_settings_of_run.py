@@ -26,7 +26,7 @@ from gossamer.cluster.coordinator.run_settings import (
 )
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.core.signals import signals_call
+from gossamer.core.process.signals import signals_call
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods import METHODS, PRESETS

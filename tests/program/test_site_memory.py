@@ -18,7 +18,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.export import save_model
 from gossamer.comm.state import state_tensors
-from gossamer.core.host_memory import return_unused_memory
+from gossamer.core.tensors.host_memory import return_unused_memory
 from gossamer.methods import METHODS
 from gossamer.program.ranks.site import ALONE, Site
 from gossamer.program.state.models import tensors_to_save

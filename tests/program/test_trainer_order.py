@@ -21,7 +21,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 import gossamer as gm
 from gossamer.cluster.process import checkpointer
 from gossamer.cluster.storage.selection import read_label
-from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files.checkpoint_folders import complete
 from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers, with_syncers
 
@@ -416,7 +416,9 @@ def test_the_step_factor_reaches_the_optimizer_and_not_the_program(tmp_path, fit
         return collect(optimizer, group, *more)
 
     monkeypatch.setattr(kind, "_init_group", noting)
-    monkeypatch.setattr("gossamer.training.gradient_noise.GradientNoise.limit", lambda *_: 0.08)
+    monkeypatch.setattr(
+        "gossamer.training.scaling.rate_limits.GradientNoise.limit", lambda *_: 0.08
+    )
     method = gm.DiLoCo(inner_steps=H, step_factor="always")
     site, _ = together(tmp_path, fit, [Site(), Site()], method=method, epochs=1)
     check_rates(site, 18)  # two sites halve the accumulation

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import gossamer as gm
-from gossamer.core.run_files import TRAINER_BEST
+from gossamer.core.files.run_files import TRAINER_BEST
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.hugging_face.attach import attach_to

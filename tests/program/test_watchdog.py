@@ -14,7 +14,7 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
-from gossamer.core.signals import GRACE_VARIABLE, grace_period_s
+from gossamer.core.process.signals import GRACE_VARIABLE, grace_period_s
 from gossamer.errors import ConfigError
 from gossamer.methods import build_method
 from harnesses import ending_site, warm_python

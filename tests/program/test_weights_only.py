@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 import gossamer as gm
 from gossamer.cluster.storage.disk_room import bytes_in
-from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files.checkpoint_folders import complete
 from gossamer.report.exporting import export_run
 from harnesses.joining import with_syncers
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from gossamer.core.text_files import parse_toml
+from gossamer.core.files.text_files import parse_toml
 from gossamer.errors import ConfigError
 from gossamer.lab.experiments.tuning import TunedRange
 from gossamer.methods import METHODS, PRESETS, find_method

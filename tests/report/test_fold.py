@@ -9,7 +9,7 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.journal import Journal
-from gossamer.core.metrics_file import MetricsFile
+from gossamer.core.files.metrics_file import MetricsFile
 from gossamer.report import long_journals
 from gossamer.report.followed import read_runs
 from gossamer.report.records import DEAD, whole_runs

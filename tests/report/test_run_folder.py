@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from gossamer.cli.train import resumed_recipe
-from gossamer.core.checkpoint_folders import seal
-from gossamer.core.files import to_json, write_atomically
+from gossamer.core.files.atomic import to_json, write_atomically
+from gossamer.core.files.checkpoint_folders import seal
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.recipe.loading import Recipe, build_recipe, dump_recipe
 from gossamer.report.comparison import entries_of

@@ -17,8 +17,8 @@ from gossamer.runtime.identity.description import SETTINGS, VALUES, check_model,
 from gossamer.runtime.identity.weights import totals_of
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
-from gossamer.training.buffers import BufferLayout
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.model.buffers import BufferLayout
 
 
 def about(model: nn.Module) -> Any:

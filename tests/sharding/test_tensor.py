@@ -12,7 +12,7 @@ from torch import Tensor
 from gossamer.comm.checks import checksum
 from gossamer.comm.codec.payloads import decoded, encoded
 from gossamer.comm.mixing.merge import mean_of, weighted_average
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.errors import ConfigError, EncodingError, RunFailed
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.training.sharding import (

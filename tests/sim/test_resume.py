@@ -11,7 +11,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from safetensors import SafetensorError
 
-from gossamer.core.checkpoint_folders import read_sealed, seal
+from gossamer.core.files.checkpoint_folders import read_sealed, seal
 from gossamer.errors import CheckpointError, ConfigError, Interrupted, RunFailed
 from gossamer.methods import (
     AcceleratedGASLoC,

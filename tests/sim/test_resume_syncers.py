@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from gossamer import cli
-from gossamer.core.checkpoint_folders import read_sealed
+from gossamer.core.files.checkpoint_folders import read_sealed
 from gossamer.errors import Interrupted
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
 from gossamer.report.run_folder import RunFolder

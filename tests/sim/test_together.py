@@ -12,7 +12,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.together import simulate_together
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import Training
-from gossamer.training.stacked_model import StackedModel
+from gossamer.training.stacked import StackedModel
 
 
 def run(name: str, *, rate: float = 0.01, **given: Any) -> dict[str, Any]:

@@ -38,7 +38,7 @@ from torch import Tensor, nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import gossamer as gm
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError
 from gossamer.program.run import Run
 from gossamer.sim.listener import NullListener

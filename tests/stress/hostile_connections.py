@@ -30,7 +30,7 @@ from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue, worker_n
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.core.host_memory import return_freed_memory
+from gossamer.core.tensors.host_memory import return_freed_memory
 from gossamer.methods import build_method
 from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.sim.simulate import simulate

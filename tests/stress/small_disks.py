@@ -34,7 +34,7 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file
 
-from gossamer.core.checkpoint_folders import is_locked
+from gossamer.core.files.checkpoint_folders import is_locked
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from harnesses import warm_python

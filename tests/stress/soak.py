@@ -33,7 +33,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.core.host_memory import return_freed_memory
+from gossamer.core.tensors.host_memory import return_freed_memory
 from gossamer.methods import build_method
 from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.tasks.toy import TinyMLP

@@ -24,8 +24,8 @@ from gossamer.tasks import images as images_module
 from gossamer.tasks.data.image_files import LabelledImages, find_images
 from gossamer.tasks.images import ImageTask, PixelSource
 from gossamer.tasks.models.vision import RESNETS, ConvNet, build_model
-from gossamer.training.buffers import BufferLayout
 from gossamer.training.engine import Engine
+from gossamer.training.model.buffers import BufferLayout
 from gossamer.training.settings import Training
 from gossamer.training.task import Counts, Predicts, Prepares, Scores, Task
 

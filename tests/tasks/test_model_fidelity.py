@@ -13,7 +13,7 @@ from gossamer.tasks.causal_lm import CausalLMTask
 from gossamer.tasks.data.tokenizer import library
 from gossamer.tasks.models.adapters import LoRA
 from gossamer.tasks.models.portable import make_portable
-from gossamer.training.micro_batches import check_parts
+from gossamer.training.forward_passes import check_parts
 from gossamer.training.task import prediction_loss
 
 WORDS = ["<s>", "</s>", "<turn>", "?", *"abcdefgh"]

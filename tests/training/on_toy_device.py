@@ -46,7 +46,7 @@ from gossamer.comm.mixing.fragments import equal_fragments
 from gossamer.comm.state import shared_tensors, tensors_by_name
 from gossamer.comm.tags import Tag
 from gossamer.core.seeding import torch_stream
-from gossamer.core.streams import on_stream
+from gossamer.core.tensors.streams import on_stream
 from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.recipe_session import LaunchPlan, Measurer
@@ -77,10 +77,10 @@ from gossamer.training.batches import each_tensor, moved
 from gossamer.training.device_room import OF_RANK, DeviceRoom, slices_on
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.model.watch import StateWatch
 from gossamer.training.settings import Training
 from gossamer.training.sharding import gathered
 from gossamer.training.turn import Turn
-from gossamer.training.watch import StateWatch
 from harnesses.coordinators import running
 from harnesses.joining import coordinator, coordinator_and_syncers
 from harnesses.notices import noticed

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import gossamer as gm
-from gossamer.core.pinned import pinned_blocks
 from gossamer.core.seeding import torch_stream
+from gossamer.core.tensors.streams import pinned_blocks
 from gossamer.integrations import GossamerCallback
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.program.engine.step_figures import StepRates
@@ -177,7 +177,7 @@ def test_pinned_memory_is_lent_again_only_after_the_copies_to_both_devices(tmp_p
             super().append(block)
 
     with (
-        patch("gossamer.core.pinned.BYTES_LEAST", 1),
+        patch("gossamer.core.tensors.streams.BYTES_LEAST", 1),
         patch.object(pinned_blocks, "_free", Overwriting()),
     ):
         races, _ = train_sanitized(tmp_path, Model(*DEVICES), 0.1)

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from gossamer.training.blocks import Block, blocks_of
 from gossamer.training.layout import ParameterLayout, Slot
+from gossamer.training.model.parts import Block, blocks_of
 
 
 class Layer(nn.Module):

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.training.buffers import BufferLayout
+from gossamer.training.model.buffers import BufferLayout
 
 
 class Holder(nn.Module):

@@ -24,7 +24,7 @@ from gossamer.training import devices
 from gossamer.training.batches import cut, each_tensor, moved
 from gossamer.training.devices import auto_note, device_thread, find_device
 from gossamer.training.engine import Engine
-from gossamer.training.optimizers import hidden_matrices
+from gossamer.training.optimizers.inner import hidden_matrices
 from gossamer.training.settings import Training
 from harnesses.tiers import tier_of
 

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from gossamer.comm.codec.partial import PartialFormat, tensor_of_masks
 from gossamer.comm.mixing.fragments import Fragment, count_for_size, equal_fragments
-from gossamer.core import streams
+from gossamer.core.tensors import streams
 from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.training.layout import ParameterLayout, gather
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.core import tensors
-from gossamer.core.tensors import NORM_AT_ONCE_MAX, norm_of
+from gossamer.core.tensors import values as tensors
+from gossamer.core.tensors.values import NORM_AT_ONCE_MAX, norm_of
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.sharding import Placement, placed

@@ -15,8 +15,7 @@ from gossamer.runtime.measure.settings import Measure
 from gossamer.tasks.images import ImageTask
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.micro_batches import check_parts
-from gossamer.training.probes import POSITIONS_MAX
+from gossamer.training.forward_passes import POSITIONS_MAX, check_parts
 
 
 def text() -> gm.TextTask:

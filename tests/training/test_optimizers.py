@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.training.optimizers import InnerOptimizer, learning_rate_at
+from gossamer.training.optimizers.inner import InnerOptimizer, learning_rate_at
 from gossamer.training.settings import Training
 
 
@@ -123,7 +123,7 @@ def test_a_worker_does_not_import_pytorchs_compiler() -> None:
     """Importing it would take each process seconds."""
     program = """
         import sys, torch
-        from gossamer.training.optimizers import InnerOptimizer
+        from gossamer.training.optimizers.inner import InnerOptimizer
         from gossamer.training.settings import Training
         from gossamer.tasks.text import TextTask
         with torch.device("meta"):  # as where a recipe is checked

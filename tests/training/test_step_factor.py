@@ -11,11 +11,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.optimizers import InnerOptimizer
-from gossamer.training.safe_rates import safe_rate, safe_rate_of_tables
+from gossamer.training.optimizers.inner import InnerOptimizer
+from gossamer.training.scaling.rate_limits import safe_rate, safe_rate_of_tables
+from gossamer.training.scaling.step_factor import Scaling, ScalingRule
+from gossamer.training.scaling.step_plan import StepPlan
 from gossamer.training.settings import Training
-from gossamer.training.step_factor import Scaling, ScalingRule
-from gossamer.training.step_plan import StepPlan
 from harnesses.decoupled_runs import run
 
 RATE = 1e-6

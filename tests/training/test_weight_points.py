@@ -6,10 +6,9 @@ from torch import Tensor
 
 from gossamer.errors import ConfigError
 from gossamer.training.layout import ParameterLayout, Slot
-from gossamer.training.optimizer_classes import check_optimizer
-from gossamer.training.optimizers import InnerOptimizer
-from gossamer.training.settings import Training
-from gossamer.training.weight_points import WeightPoints
+from gossamer.training.optimizers.inner import InnerOptimizer
+from gossamer.training.optimizers.weight_points import WeightPoints
+from gossamer.training.settings import Training, check_optimizer
 
 DRAWN = torch.randn(14, 24, generator=torch.Generator().manual_seed(0))
 START, SHIFT, GRADIENTS = DRAWN[0], DRAWN[1], DRAWN[2:]

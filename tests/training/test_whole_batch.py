@@ -9,10 +9,10 @@ from torch import nn
 
 from gossamer.comm.state import progress_of, set_progress
 from gossamer.training.engine import Engine
-from gossamer.training.gradient_noise import GradientNoise
+from gossamer.training.scaling.rate_limits import GradientNoise
+from gossamer.training.scaling.step_factor import ScalingRule
+from gossamer.training.scaling.whole_batch import RecentParts, sketch_of, whole_norm
 from gossamer.training.settings import Training
-from gossamer.training.step_factor import ScalingRule
-from gossamer.training.whole_batch import RecentParts, sketch_of, whole_norm
 
 
 def estimated_norm(gradients, divisor):

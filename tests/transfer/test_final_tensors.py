@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
-from gossamer.core.run_files import EMA_STEPS
+from gossamer.core.files.run_files import EMA_STEPS
 from gossamer.runtime.transfer import final_tensors
 from gossamer.runtime.transfer.best_model import (
     BestHistory,

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.core import cgroups
+from gossamer.core.process import cgroups
 from gossamer.runtime.memory import free_host_bytes
 
 # A limit of 1000 bytes. Of the 900 in use, 500 are cached files and 100 shared memory.

@@ -8,15 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from gossamer.core.cores import on_threads, share_of_cores, timing_parts, use_share_of_cores
-from gossamer.core.heartbeat import beat, listening
+from gossamer.core.process.cores import on_threads, share_of_cores, timing_parts, use_share_of_cores
+from gossamer.core.process.heartbeat import beat, listening
 
 
 @pytest.fixture
 def torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
     """Be one of four processes on 24 logical cores."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(24), raising=False)
-    monkeypatch.setattr("gossamer.core.cgroups._groups", lambda _: [])
+    monkeypatch.setattr("gossamer.core.process.cgroups._groups", lambda _: [])
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
     monkeypatch.setenv("OMP_NUM_THREADS", "1")

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 import torch
 
-from gossamer.core.eager import uncompiled
+from gossamer.training.devices import uncompiled
 
 
 @pytest.mark.extended

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.core.gc_tuning import large_imports, light_collector
+from gossamer.core.process.gc_tuning import large_imports, light_collector
 from gossamer.methods import DiLoCo
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.listener import NullListener

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossamer.core import host_turns
+from gossamer.comm.codec import kernels
 
 HOLDER = """
-from gossamer.core.host_turns import in_turn
+from gossamer.comm.codec.kernels import in_turn
 with in_turn("work", 1):
     print(flush=True)
     input()
@@ -29,8 +29,8 @@ def test_a_block_waits_for_another_process_while_its_patience_lasts(
         assert holder.stdout is not None
         holder.stdout.readline()
         pause = Mock(side_effect=lambda _: (holder.kill(), holder.wait()))
-        monkeypatch.setattr(host_turns, "Event", lambda: Mock(wait=pause))
-        with host_turns.in_turn("work", patience_s):
+        monkeypatch.setattr(kernels, "Event", lambda: Mock(wait=pause))
+        with kernels.in_turn("work", patience_s):
             has_waited = holder.poll() is not None
         holder.kill()
     assert has_waited == bool(patience_s)

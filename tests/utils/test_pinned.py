@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.core.pinned import BYTES_LEAST, PinnedBlocks
+from gossamer.core.tensors.streams import BYTES_LEAST, PinnedBlocks
 
 NUMEL = 3 * BYTES_LEAST // 8  # whose block is rounded up to two of those
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import gossamer as gm
 from gossamer.cluster.job import Job
-from gossamer.core.protocols import implements
+from gossamer.core.introspection import implements
 from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.task import Prepares

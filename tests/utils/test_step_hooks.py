@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import torch
 
-from gossamer.core.step_hooks import AFTER_STEP, BEFORE_STEP
+from gossamer.training.step_hooks import AFTER_STEP, BEFORE_STEP
 
 
 def new_optimizer() -> torch.optim.Optimizer:

@@ -9,8 +9,8 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from gossamer.core import tensor_saving
-from gossamer.core.tensor_saving import save_atomically
+from gossamer.core.files import stored_tensors
+from gossamer.core.files.stored_tensors import save_atomically
 
 
 def test_the_file_has_the_tensors_and_the_usual_permissions(tmp_path: Path) -> None:
@@ -31,7 +31,7 @@ def test_a_full_disk_leaves_the_former_file(
 ) -> None:
     path = tmp_path / "model.safetensors"
     save_atomically(path, {"weights": torch.ones(2)})
-    monkeypatch.setattr(tensor_saving, "save_file", Mock(side_effect=SafetensorError("no space")))
+    monkeypatch.setattr(stored_tensors, "save_file", Mock(side_effect=SafetensorError("no space")))
     with pytest.raises(OSError, match=r"cannot write .*model\.safetensors: no space"):
         save_atomically(path, {"weights": torch.zeros(2)})
     assert list(tmp_path.iterdir()) == [path]

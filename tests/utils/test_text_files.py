@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.core.text_files import find_file, read_text
+from gossamer.core.files.text_files import find_file, read_text
 
 TEXT = 'name = "Zürich"\nnumber = 1\n'
 

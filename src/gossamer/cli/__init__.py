@@ -3,8 +3,9 @@
 Exit codes: 0 done; 2 the user's mistake, one line on stderr; 3 the run failed; 130 interrupted.
 
 A module here has the options and the output of a command or a group, and `options` what they share.
-The other packages do the work. What is slow to import is imported where it is used, so that
-`--help` is quick.
+`PANELS` below leads from a command to its module. `plan` has the forms of `gossamer plan`, and
+`hosts` the commands for runs over SSH. The other packages do the work. What is slow to import is
+imported where it is used, so that `--help` is quick.
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ from gossamer.cli.help import (
 from gossamer.cli.hosts import project
 from gossamer.cli.plan import bandwidth, command, goodput, rounds
 from gossamer.core.debug_log import start_debug_log
+from gossamer.core.redaction import scrubbed
 from gossamer.core.shell import gossamer_command, print_note
-from gossamer.core.urls import scrubbed
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.lab.experiments.pool import share_cores
 from gossamer.notices import Channel, is_left_to_launcher, log_notice

@@ -26,9 +26,8 @@ from gossamer.cli.options import (
     print_picture,
 )
 from gossamer.cli.report import write_page
-from gossamer.core.cgroups import usable_cores
-from gossamer.core.checks import prefixed
-from gossamer.core.limits import JOBS_MAX, RUNS_MAX, check_limit, shortened
+from gossamer.core.checks import JOBS_MAX, RUNS_MAX, check_limit, prefixed, shortened
+from gossamer.core.process.cgroups import usable_cores
 from gossamer.core.shell import gossamer_command, print_note
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.notices import notify
@@ -427,7 +426,7 @@ def run_comparison(
 
     Raises `RunFailed` where no run has learned anything.
     """
-    from gossamer.core.checkpoint_folders import FolderLock
+    from gossamer.core.files.checkpoint_folders import FolderLock
     from gossamer.lab.experiments.runner import Runner
     from gossamer.lab.experiments.single import stopping_on_signals
     from gossamer.lab.experiments.tuning import tune

@@ -20,9 +20,9 @@ from gossamer.cli.options import JsonOption, print_json
 from gossamer.cli.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.site_name import index_in
-from gossamer.core.files import HOSTS_JSON, PROGRAM_JSON, is_launched_folder
+from gossamer.core.files.atomic import HOSTS_JSON, PROGRAM_JSON, is_launched_folder
+from gossamer.core.files.text_files import parse_toml, read_text
 from gossamer.core.shell import gossamer_command, print_note, printable
-from gossamer.core.text_files import parse_toml, read_text
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.report.event_lines import event_line, is_routine
 

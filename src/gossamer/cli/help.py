@@ -8,7 +8,7 @@ from typing import Any
 from pydantic import ValidationError
 from typer.core import TyperCommand, TyperGroup
 
-from gossamer.core.limits import shortened
+from gossamer.core.checks import shortened
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
 

@@ -24,7 +24,7 @@ from gossamer.cli.options import (
     print_json,
     shipped_names,
 )
-from gossamer.core.cgroups import usable_cores
+from gossamer.core.process.cgroups import usable_cores
 from gossamer.core.shell import gossamer_command
 from gossamer.core.units import format_bytes
 from gossamer.errors import ConfigError, GossamerError, nearest

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from gossamer.cli.options import JsonOption, complete_from, print_json
-from gossamer.core.files import SCHEMA_VERSION, write_atomically
+from gossamer.core.files.atomic import SCHEMA_VERSION, write_atomically
 from gossamer.core.shell import gossamer_command, print_note, printable
 from gossamer.errors import ConfigError, nearest
 

@@ -27,9 +27,9 @@ from gossamer.cli.processes import (
     load_cluster_recipe,
     require_cluster_extra,
 )
-from gossamer.core.files import HOSTS_JSON, PROGRAM_JSON
-from gossamer.core.limits import LOCAL_WORKERS_MAX, check_limit
-from gossamer.core.run_files import (
+from gossamer.core.checks import LOCAL_WORKERS_MAX, check_limit
+from gossamer.core.files.atomic import HOSTS_JSON, PROGRAM_JSON
+from gossamer.core.files.run_files import (
     PROGRAM_MODEL,
     WORKER_GLOB,
 )

@@ -16,9 +16,9 @@ from gossamer.cli.control import through_ssh
 from gossamer.cli.ending import note_loading
 from gossamer.cli.options import JsonOption, SetOption, print_json
 from gossamer.cli.processes import ProxyOption, require_cluster_extra
-from gossamer.core.files import SCHEMA_VERSION, refuse_url, write_atomically
-from gossamer.core.limits import SAMPLE_LENGTH_MAX, check_limit
-from gossamer.core.run_files import MODEL, WORKER_GLOB, site_file_of
+from gossamer.core.checks import SAMPLE_LENGTH_MAX, check_limit
+from gossamer.core.files.atomic import SCHEMA_VERSION, refuse_url, write_atomically
+from gossamer.core.files.run_files import MODEL, WORKER_GLOB, site_file_of
 from gossamer.core.shell import print_note
 from gossamer.errors import CheckpointError, ConfigError
 

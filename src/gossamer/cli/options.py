@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer.core.files import to_json
+from gossamer.core.files.atomic import to_json
 from gossamer.core.shell import gossamer_command, print_note
 from gossamer.errors import ConfigError
 

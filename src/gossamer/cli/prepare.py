@@ -16,7 +16,7 @@ from gossamer.cli.options import (
     print_json,
 )
 from gossamer.cli.processes import ProgramMethodOption, require_cluster_extra
-from gossamer.core.files import refuse_url
+from gossamer.core.files.atomic import refuse_url
 from gossamer.core.shell import gossamer_command, print_note
 from gossamer.errors import ConfigError
 

@@ -34,11 +34,11 @@ from gossamer.cluster.outcome import (
 )
 from gossamer.cluster.site_name import give_name
 from gossamer.core.debug_log import PrintableFormatter
-from gossamer.core.files import refuse_url
-from gossamer.core.gc_tuning import large_imports
-from gossamer.core.run_files import SUMMARY
+from gossamer.core.files.atomic import refuse_url
+from gossamer.core.files.run_files import SUMMARY
+from gossamer.core.process.gc_tuning import large_imports
+from gossamer.core.process.signals import grace_period_s, signals_call
 from gossamer.core.shell import gossamer_command, needs_extra, print_note, printable
-from gossamer.core.signals import grace_period_s, signals_call
 from gossamer.errors import (
     ConfigError,
     CoordinatorReplaced,
@@ -578,7 +578,7 @@ def set_up_process(out: Path) -> None:
     """Set up this process's log and memory, and check its folder. Raises `ConfigError`."""
     log_with_times()
     require_cluster_extra()
-    from gossamer.core.host_memory import return_freed_memory
+    from gossamer.core.tensors.host_memory import return_freed_memory
 
     return_freed_memory()
     _check_writable(out)

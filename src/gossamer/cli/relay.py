@@ -11,9 +11,9 @@ import typer
 
 from gossamer.cli.options import JsonOption, print_json
 from gossamer.cli.processes import AdvertiseOption, log_with_times, require_cluster_extra
-from gossamer.core.files import SCHEMA_VERSION
+from gossamer.core.files.atomic import SCHEMA_VERSION
+from gossamer.core.process.signals import signals_call
 from gossamer.core.shell import print_note
-from gossamer.core.signals import signals_call
 from gossamer.errors import ConfigError, Interrupted
 
 if TYPE_CHECKING:

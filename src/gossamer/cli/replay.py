@@ -11,8 +11,8 @@ import typer
 
 from gossamer.cli.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
 from gossamer.cli.processes import load_cluster_recipe, require_cluster_extra
+from gossamer.core.files.run_files import FINAL, round_name, worker_folder
 from gossamer.core.fingerprint import canonical
-from gossamer.core.run_files import FINAL, round_name, worker_folder
 from gossamer.core.shell import print_note
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.version import __version__

@@ -16,7 +16,7 @@ import typer
 from gossamer.cli.control import ask, through_ssh
 from gossamer.cli.options import JsonOption, check_ending, print_json
 from gossamer.cli.processes import CertsOption, ProxyOption
-from gossamer.core.files import SCHEMA_VERSION
+from gossamer.core.files.atomic import SCHEMA_VERSION
 from gossamer.core.shell import print_note
 from gossamer.errors import ConfigError
 

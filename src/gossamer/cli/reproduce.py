@@ -12,7 +12,7 @@ import typer
 
 from gossamer.cli.options import JsonOption, SetOption, print_json
 from gossamer.cli.plan import bandwidth, goodput
-from gossamer.core.cgroups import usable_cores
+from gossamer.core.process.cgroups import usable_cores
 from gossamer.core.shell import print_note
 from gossamer.core.units import format_duration
 from gossamer.errors import ConfigError

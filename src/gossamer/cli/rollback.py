@@ -10,7 +10,7 @@ import typer
 from gossamer.cli.control import ask
 from gossamer.cli.options import JsonOption, print_json
 from gossamer.cli.processes import CertsOption, ProxyOption, require_cluster_extra
-from gossamer.core.files import HOSTS_JSON, is_launched_folder
+from gossamer.core.files.atomic import HOSTS_JSON, is_launched_folder
 from gossamer.core.shell import gossamer_command, print_note
 from gossamer.errors import ConfigError
 from gossamer.report.event_lines import event_line

@@ -33,8 +33,8 @@ from gossamer.cli.processes import (
 )
 from gossamer.cluster.outcome import FAILED_ENDS, Outcome, is_launched
 from gossamer.cluster.site_name import give_name
-from gossamer.core.gc_tuning import large_imports
-from gossamer.core.run_files import DELIVERED, SUMMARY
+from gossamer.core.files.run_files import DELIVERED, SUMMARY
+from gossamer.core.process.gc_tuning import large_imports
 from gossamer.core.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:

@@ -31,8 +31,8 @@ from gossamer.cli.processes import (
 )
 from gossamer.cluster.outcome import is_supervised
 from gossamer.cluster.site_name import give_name
-from gossamer.core.gc_tuning import large_imports
-from gossamer.core.signals import signals_call
+from gossamer.core.process.gc_tuning import large_imports
+from gossamer.core.process.signals import signals_call
 from gossamer.errors import ConfigError, Interrupted
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from typing import Annotated, Any
 import typer
 
 from gossamer.cli.options import JsonOption, check_ending, print_json
-from gossamer.core.limits import GRAPH_WORKERS_MAX, check_limit
+from gossamer.core.checks import GRAPH_WORKERS_MAX, check_limit
+from gossamer.core.files.text_files import read_text
 from gossamer.core.shell import print_note
-from gossamer.core.text_files import read_text
 from gossamer.errors import ConfigError
 
 _MATRIX_SHOWN_MAX = 12  # workers

@@ -17,7 +17,7 @@ from gossamer.cli.options import (
     print_files,
     print_json,
 )
-from gossamer.core.run_files import round_of
+from gossamer.core.files.run_files import round_of
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
 from gossamer.notices import notify

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.net.link_options import LinkOptions
-from gossamer.core.urls import COPIED_TO, below
+from gossamer.core.redaction import COPIED_TO, below
 from gossamer.errors import ConfigError
 
 PREFIX = "GOSSAMER_"

@@ -28,14 +28,13 @@ from gossamer.comm.mixing.anchored_average import (
     sample_slices,
 )
 from gossamer.comm.mixing.merge import mean_of, weighted_average
-from gossamer.core.checkpoint_folders import is_empty, written_atomically
-from gossamer.core.heartbeat import beating_while_written
-from gossamer.core.protocols import implements
-from gossamer.core.run_files import EMA_STEPS, EMA_WEIGHTS, OUTSIDE_MODEL
-from gossamer.core.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
-from gossamer.core.run_files import worker_folder as worker_folder  # noqa: PLC0414
-from gossamer.core.signatures import signature_of
-from gossamer.core.stored_tensors import StoredTensors, read_values
+from gossamer.core.files.checkpoint_folders import is_empty, written_atomically
+from gossamer.core.files.run_files import EMA_STEPS, EMA_WEIGHTS, OUTSIDE_MODEL
+from gossamer.core.files.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
+from gossamer.core.files.run_files import worker_folder as worker_folder  # noqa: PLC0414
+from gossamer.core.files.stored_tensors import StoredTensors, read_values
+from gossamer.core.introspection import implements, signature_of
+from gossamer.core.process.heartbeat import beating_while_written
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.printing import without_transformers_bars

@@ -13,8 +13,8 @@ from torch import Tensor
 from gossamer.cluster.settings import USER_TASK
 from gossamer.cluster.storage.results import write_final
 from gossamer.comm.mixing.anchored_average import Anchored
-from gossamer.core.protocols import implements
-from gossamer.core.run_files import FINAL
+from gossamer.core.files.run_files import FINAL
+from gossamer.core.introspection import implements
 from gossamer.methods.base import Method, training_of
 from gossamer.runtime.data_balance import DatasetSize
 from gossamer.runtime.measure.costs import Tally, Workload
@@ -27,7 +27,7 @@ from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
-from gossamer.training.step_watcher import WholeStep
+from gossamer.training.step_hooks import WholeStep
 from gossamer.training.task import Prepares, Task
 from gossamer.training.trial_export import check_export
 from gossamer.training.turn import Turn

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from gossamer.cluster.outcome import OUTCOME_VARIABLE, is_launched
 from gossamer.cluster.site_name import site_name
-from gossamer.core.command_lines import without_values, words_of
-from gossamer.core.files import write_atomically
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.redaction import without_values, words_of
 from gossamer.printing import printable
 from gossamer.runtime.membership.protocol import FILES_COMPARED, ProgramFingerprint
 

@@ -25,11 +25,10 @@ from gossamer.cluster.export import (
 from gossamer.cluster.storage.loading import EXTRA_STATE, OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import read_back
 from gossamer.cluster.storage.tensor_file import write_tensors
-from gossamer.core.protocols import implements
-from gossamer.core.signatures import signature_of
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.stored_tensors import StoredTensors
+from gossamer.core.introspection import implements, signature_of
+from gossamer.training.model.watch import extra_state_owners
 from gossamer.training.sharding import gathered
-from gossamer.training.watch import extra_state_owners
 
 
 def save_program_model(

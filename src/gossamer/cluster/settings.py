@@ -7,10 +7,10 @@ from pydantic import Field, model_validator
 
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.net.addresses import join_address, split_address
+from gossamer.core.checks import CLUSTER_WORKERS_MAX, SYNCERS_MAX
+from gossamer.core.files.text_files import find_file
 from gossamer.core.fingerprint import first_difference
-from gossamer.core.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
 from gossamer.core.settings import Scope
-from gossamer.core.text_files import find_file
 from gossamer.core.tracking import TrackerName
 from gossamer.core.units import Duration
 from gossamer.errors import ConfigError

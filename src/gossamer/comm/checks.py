@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossamer.core.streams import read_back
-from gossamer.core.tensors import is_finite, raw_bytes
+from gossamer.core.tensors.streams import read_back
+from gossamer.core.tensors.values import is_finite, raw_bytes
 from gossamer.errors import PayloadCorrupt
 from gossamer.training.devices import to_host
 from gossamer.training.layout import in_one_piece

@@ -27,7 +27,7 @@ from gossamer.comm.codec.base import as_bytes, from_bytes
 from gossamer.comm.codec.blocks import BlockCodec
 from gossamer.comm.codec.payloads import block_codec_of, precise_codec
 from gossamer.comm.mixing.merge import mean_of, weighted_average
-from gossamer.core.tensors import as_one_call
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.training.layout import blocks_of, has_blocks, new_like
 from gossamer.training.sharding import gathered

@@ -8,7 +8,7 @@ from torch import Tensor
 from gossamer.comm.codec import PLAIN
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round
-from gossamer.core.forks import private
+from gossamer.core.tensors.host_memory import private
 from gossamer.training.layout import has_blocks, new_like
 
 

@@ -19,8 +19,8 @@ from torch import Tensor
 
 from gossamer.comm.codec.logarithm import largest_size, log_bytes, log_decoded, log_encoded
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
-from gossamer.core.heartbeat import beat
-from gossamer.core.tensors import is_finite
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.values import is_finite
 from gossamer.errors import EncodingError
 from gossamer.training.devices import to_host
 from gossamer.training.layout import blocks_of

@@ -17,7 +17,7 @@ from gossamer.comm.mixing.data_weights import hastings_row
 from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
-from gossamer.core.tensors import as_one_call
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import CommError
 from gossamer.training.layout import blocks_of, gather, scatter, temporary
 from gossamer.training.sharding import elementwise

@@ -11,7 +11,7 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.manifest import round_as_sent_
 from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState
 from gossamer.comm.shown import non_finite
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.layout import blocks_of
 from gossamer.training.sharding import elementwise

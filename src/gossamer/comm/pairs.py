@@ -8,7 +8,7 @@ from gossamer.comm.context import Context, Read, Round
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.comm.mixing.matchings import partner_of, random_matching
 from gossamer.comm.shown import PeerView
-from gossamer.core.tensors import as_one_call
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import CommError
 from gossamer.training.layout import blocks_of
 from gossamer.training.sharding import elementwise

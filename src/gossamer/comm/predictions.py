@@ -26,7 +26,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CommError, PayloadCorrupt
 from gossamer.training.devices import to_device, to_host
-from gossamer.training.probes import POSITIONS_MAX
+from gossamer.training.forward_passes import POSITIONS_MAX
 
 _KIND = "predictions"
 

@@ -13,7 +13,7 @@ from gossamer.comm.codec import PLAIN, codec_of
 from gossamer.comm.codec.kernels import LARGE_VALUES
 from gossamer.comm.context import Context
 from gossamer.comm.mixing.fragments import Fragment
-from gossamer.core.host_memory import keep_blocks, keeping_blocks
+from gossamer.core.tensors.host_memory import keep_blocks, keeping_blocks
 from gossamer.training.sharding import LocalShard, ShardedTensor, ShardGroup, elementwise, on_ranks
 
 

@@ -9,7 +9,7 @@ from gossamer.comm.checks import check_norms
 from gossamer.comm.coding import AS_IS, Coding
 from gossamer.comm.context import Context
 from gossamer.comm.traffic import PAYLOAD, Traffic
-from gossamer.core.tensors import as_one_call, is_finite
+from gossamer.core.tensors.values import as_one_call, is_finite
 from gossamer.errors import EncodingError, NonFiniteError
 from gossamer.training.layout import blocks_of, new_like
 from gossamer.training.sharding import elementwise

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import MethodState
-from gossamer.core.forks import has_loop, private
-from gossamer.core.run_files import EMA_STEPS
-from gossamer.core.stored_tensors import DTYPE_NAMES
+from gossamer.core.files.run_files import EMA_STEPS
+from gossamer.core.files.stored_tensors import DTYPE_NAMES
+from gossamer.core.tensors.host_memory import has_loop, private
 from gossamer.errors import ConfigError
 from gossamer.stored.states import open_progress
 from gossamer.training.devices import to_device

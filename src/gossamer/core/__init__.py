@@ -1,10 +1,12 @@
 """Small tools that know nothing of training.
 
-Files: `files` (atomic writes), `text_files`, `stored_tensors`, `checkpoint_folders`, and
-`run_files` (the names in a run's folder). Text for people: `units`, `shell`, `urls`. The process:
-`signals`, `loader_signals`, `heartbeat`, `host_memory`, `forks`, `cores`, `host_turns`,
-`gc_tuning`, `debug_log`, `profiling`.
-Reproducibility: `seeding`, `fingerprint`. The `limits` on what users give.
+- `files/`: atomic writes, checkpoint folders, and the names in a run's folder.
+- `process/`: signals, cores, heartbeats; `tensors/`: host memory, streams, norms.
+- What users give: `settings` (the base of all), `checks` with the limits, `units`, `class_loading`.
+- What they see: `shell`, `terminal`, `debug_log`; `redaction` keeps passwords out of it.
+- Measurements: the table in `metrics`, experiment trackers in `tracking`, a link's `throughput`.
+- Reproducibility: `seeding`, `fingerprint`. Others' code: `introspection`, `private`.
 
-May import only `errors` and `stored`.
+Commands that start at once import many of these, so the packages' `__init__` files import nothing.
+May import `stored` and the single modules below it, such as `errors`.
 """

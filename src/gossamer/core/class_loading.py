@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-from gossamer.core.text_files import find_file
+from gossamer.core.files.text_files import find_file
 from gossamer.errors import ConfigError, nearest
 
 _LOADED: dict[type, str] = {}  # references by class, for the recipe that is written back

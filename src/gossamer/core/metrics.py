@@ -3,13 +3,22 @@
 A new metric is an entry of `METRICS`, and a field of that name in the worker's "boundary" event
 (`cluster.process.worker`). Values of `ctx.record` and `run.log` need no entry: events carry them in
 the mapping `logged`.
+
+Over a run, the values become pandas tables (the extra `tables`), or curves that are `thinned`.
 """
+
+from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gossamer import events
+from gossamer.core.shell import needs_extra
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+
 
 NAMES_MAX = 64  # logged by one process; with the next limit, a round fits into one sent event
 NAME_BYTES_MAX = 64
@@ -155,3 +164,42 @@ def flattened(fields: Mapping[str, Any]) -> dict[str, Any]:
         is_taken = name in found or name in METRICS or name in _TAKEN
         found[f"logged/{name}" if is_taken else name] = value
     return found
+
+
+def rounds_of(events: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return a row for each round: the figures at its end, and its evaluation."""
+    rows: dict[int, dict[str, Any]] = {}
+    for event in events:
+        if event["kind"] in ("round", "measure"):
+            fields = {k: v for k, v in event.items() if k not in ("kind", "schema_version")}
+            rows.setdefault(event["round"], {}).update(flattened(fields))
+    return [rows[index] for index in sorted(rows)]
+
+
+def frame(rows: Sequence[Mapping[str, Any]]) -> DataFrame:
+    """Return rows as a pandas table. Raises `ConfigError` where pandas is not installed."""
+    with needs_extra("tables", "a table of results"):
+        import pandas
+    return pandas.DataFrame([dict(row) for row in rows])
+
+
+def thinned(rounds: Sequence[int], peaks: Sequence[Sequence[float]], num_spans: int) -> list[int]:
+    """Return the indices of the points to keep, in order.
+
+    The rounds are cut into at most `num_spans` spans. Each keeps its last point, and the greatest
+    of each column of `peaks`. Their length is a power of two, so that a curve that grows can be
+    thinned again without losing a span's peak. Where the rounds go back, both ends stay.
+    """
+    if not rounds:
+        return []
+    shift = ((max(rounds) - min(rounds)) // max(1, num_spans - 1)).bit_length()
+    kept, first = {0}, 0
+    for end in range(1, len(rounds) + 1):
+        goes_back = end < len(rounds) and rounds[end] < rounds[end - 1]
+        if goes_back:
+            kept.add(end)
+        if goes_back or end == len(rounds) or rounds[end] >> shift != rounds[first] >> shift:
+            kept.add(end - 1)
+            kept.update(max(range(first, end), key=column.__getitem__) for column in peaks)
+            first = end
+    return sorted(kept)

@@ -9,7 +9,7 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ConfigDict, ValidationError, ValidationInfo, field_validator
 
-from gossamer.core.limits import WHOLE_NUMBER_MAX, shortened
+from gossamer.core.checks import WHOLE_NUMBER_MAX, shortened
 from gossamer.errors import ConfigError, nearest
 
 # pydantic's messages in the terms of TOML.

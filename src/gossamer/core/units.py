@@ -4,6 +4,8 @@ Plain numbers are taken in the base unit: seconds, bytes per second, parameters.
 needs a rate with its unit, as `--link 100` could mean anything. Letter case counts only where it
 tells bits from bytes. Each parser returns a finite number or raises `ValueError` with one line,
 which gives both readings of a value that has two.
+
+An estimate is a `Range`, which is written with both its ends.
 """
 
 import contextlib
@@ -14,7 +16,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import BeforeValidator, PlainSerializer, SerializationInfo
 
@@ -55,6 +57,8 @@ _LATENCY_DOUBTED_S = 0.5  # more than by way of a geostationary satellite
 
 _DECIMAL = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "p": 1e15, "e": 1e18}
 _PREFIXES = _DECIMAL | {"kilo": 1e3, "mega": 1e6, "giga": 1e9, "tera": 1e12, "peta": 1e15}
+
+
 _PREFIXES |= {"ki": 2.0**10, "mi": 2.0**20, "gi": 2.0**30, "ti": 2.0**40}
 _PREFIX = "|".join(_PREFIXES)
 _RATE_UNIT = re.compile(
@@ -350,3 +354,44 @@ def _scaled(value: float, unit: str) -> str:
 def _three_digits(value: float) -> float:
     """Return what is shown of a value, by which its prefix is chosen: 999.9 MB are 1 GB."""
     return float(f"{value:.3g}")
+
+
+class Range(NamedTuple):
+    """The lowest and the highest estimate of a quantity; infinite: out of reach."""
+
+    low: float
+    high: float
+
+    @property
+    def middle(self) -> float:
+        """The geometric mean of the ends."""
+        return math.sqrt(self.low * self.high)
+
+    def times(self, factor: float) -> Range:
+        """Return the range with both ends multiplied."""
+        return Range(self.low * factor, self.high * factor)
+
+    def plus(self, amount: float) -> Range:
+        """Return the range with an amount added to both ends."""
+        return Range(self.low + amount, self.high + amount)
+
+
+def format_span(low: str, high: str, between: str = " to ") -> str:
+    """Return "2 to 3 d" for "2 d" and "3 d", and one of them if they are equal."""
+    if low == high:
+        return low
+    number, _, unit = low.partition(" ")
+    has_same_unit = high.endswith(f" {unit}")
+    start = number if has_same_unit else low
+    return f"{start}{between}{high}"
+
+
+def format_factors(factors: Range, between: str = " to ") -> str:
+    """Return "1.10 to 1.65"."""
+    return format_span(f"{factors.low:.2f}", f"{factors.high:.2f}", between)
+
+
+def format_durations(times: Range, between: str = " to ") -> str:
+    """Return "6.2 to 9.5 min" for a range of seconds."""
+    low, high = ("never" if time_s == math.inf else format_duration(time_s) for time_s in times)
+    return format_span(low, high, between)

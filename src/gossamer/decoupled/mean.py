@@ -14,7 +14,7 @@ from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.comm.coding import Coding
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.mixing.merge import merge_fragment
-from gossamer.core.host_memory import keeping_blocks
+from gossamer.core.tensors.host_memory import keeping_blocks
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.merging.rounding import codec_of_payload
 from gossamer.decoupled.rule import MergeRule

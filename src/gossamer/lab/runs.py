@@ -13,8 +13,8 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from gossamer.core.dataframes import frame, rounds_of
-from gossamer.core.run_files import BEST_SIMULATED
+from gossamer.core.files.run_files import BEST_SIMULATED
+from gossamer.core.metrics import frame, rounds_of
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.events import Failed
 from gossamer.lab.experiments.single import stopping_on_signals

@@ -24,10 +24,10 @@ from gossamer.runtime.measure.sensitivity import (
     propose_subset,
     rank_blocks,
 )
-from gossamer.training.blocks import blocks_of
-from gossamer.training.buffers import BufferLayout
+from gossamer.training.forward_passes import POSITIONS_MAX, log_probabilities
 from gossamer.training.layout import ParameterLayout, part_of
-from gossamer.training.probes import POSITIONS_MAX, log_probabilities
+from gossamer.training.model.buffers import BufferLayout
+from gossamer.training.model.parts import blocks_of
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ import torch
 from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.storage.results import read_summary
-from gossamer.core.run_files import DELIVERED, WORKER_GLOB
+from gossamer.core.files.run_files import DELIVERED, WORKER_GLOB
 from gossamer.deployment import job_of
 from gossamer.launch.recipe_session import check_room
 from gossamer.launch.results import RunResults, export_newest, write_results

@@ -25,10 +25,10 @@ from gossamer.cluster.storage.mirror import BucketMirror, SiteMirror
 from gossamer.cluster.storage.model_files import FileRequest
 from gossamer.cluster.storage.selection import Selection, Which, newest_folder, newest_in
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.files import write_atomically
-from gossamer.core.metrics_file import METRICS
-from gossamer.core.run_files import DELIVERED, DELIVERED_RECIPE, worker_name
-from gossamer.core.urls import without_secrets
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.metrics_file import METRICS
+from gossamer.core.files.run_files import DELIVERED, DELIVERED_RECIPE, worker_name
+from gossamer.core.redaction import without_secrets
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.launch.finished_run import at_url, latest_run
 from gossamer.launch.later_runs import warn_of_later_run

@@ -22,10 +22,10 @@ from gossamer.cluster.program_fingerprint import (
 )
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.files import is_launched_folder
-from gossamer.core.run_files import SUMMARY, WORKER_GLOB
-from gossamer.core.urls import below, scrubbed, without_secrets
+from gossamer.core.files.atomic import is_launched_folder
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.run_files import SUMMARY, WORKER_GLOB
+from gossamer.core.redaction import below, scrubbed, without_secrets
 from gossamer.errors import ConfigError, ProgramChanged, RunFailed
 from gossamer.launch.later_runs import LaterRun, latest, run_folder, stamp_in
 from gossamer.launch.site_file import (

@@ -16,8 +16,8 @@ from gossamer.cluster.coordinator.client import Client, JoinRefused
 from gossamer.cluster.coordinator.place_leases import LEASE_S, RENEW_S
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.outcome import FAILED_ENDS, Outcome, read_run_end
-from gossamer.core.checkpoint_folders import FolderLock
-from gossamer.core.signals import signals_call
+from gossamer.core.files.checkpoint_folders import FolderLock
+from gossamer.core.process.signals import signals_call
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.finished_run import check_unchanged, late_outcome, recorded_outcome
 from gossamer.launch.later_runs import LaterRun

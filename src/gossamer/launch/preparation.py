@@ -19,8 +19,8 @@ from gossamer.cluster.net.certs import (
 )
 from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.settings import ClusterSettings
-from gossamer.core.checkpoint_folders import FolderLock
-from gossamer.core.urls import without_secrets
+from gossamer.core.files.checkpoint_folders import FolderLock
+from gossamer.core.redaction import without_secrets
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_method import method_to_store

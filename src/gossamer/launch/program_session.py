@@ -18,11 +18,11 @@ from gossamer.cluster.process.position import ENDLESS
 from gossamer.cluster.settings import check_given_rounds
 from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.cluster.storage.results import read_summary
-from gossamer.core.checkpoint_folders import LOCK, FolderLock, complete
-from gossamer.core.files import PROGRAM_JSON, to_json, write_atomically
-from gossamer.core.limits import LOCAL_WORKERS_MAX, check_limit
-from gossamer.core.metrics_file import METRICS, MetricsFile
-from gossamer.core.run_files import (
+from gossamer.core.checks import LOCAL_WORKERS_MAX, check_limit
+from gossamer.core.files.atomic import PROGRAM_JSON, to_json, write_atomically
+from gossamer.core.files.checkpoint_folders import LOCK, FolderLock, complete
+from gossamer.core.files.metrics_file import METRICS, MetricsFile
+from gossamer.core.files.run_files import (
     PROGRAM_MODEL,
     SUMMARY,
     SYNCER_GLOB,

@@ -12,7 +12,7 @@ from gossamer.cluster.environment import REAPER, SITE_MARK, WorkerEnvironment
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.outcome import OUTCOME_VARIABLE
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE, of_command
-from gossamer.core.signals import GRACE_VARIABLE, UNLIMITED
+from gossamer.core.process.signals import GRACE_VARIABLE, UNLIMITED
 from gossamer.launch.rank_launchers import with_free_port
 from gossamer.notices import (
     CONSOLE_VARIABLE,

@@ -15,8 +15,8 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.selection import Selection, read_label, select_models
 from gossamer.comm.mixing.data_weights import shares_among
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.run_files import (
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.run_files import (
     FINAL,
     SUMMARY,
     SYNCER_GLOB,

@@ -13,7 +13,7 @@ from gossamer.cluster.net.addresses import is_loopback, join_address, split_addr
 from gossamer.cluster.net.certs import is_private, issue
 from gossamer.cluster.net.local_users import can_tell_users
 from gossamer.cluster.settings import ClusterSettings
-from gossamer.core.cgroups import usable_cores
+from gossamer.core.process.cgroups import usable_cores
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host.gpus import VISIBLE, names_in, share_of
 from gossamer.launch.supervisor import Programs, Starter, start_here

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.selection import select_newest
-from gossamer.core.files import write_atomically
-from gossamer.core.run_files import MODEL, REPORT, RESERVED, WORKER_GLOB
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.run_files import MODEL, REPORT, RESERVED, WORKER_GLOB
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.notices import notify

@@ -22,8 +22,8 @@ from gossamer.cluster.storage.abandoned import (
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.selection import read_label, worker_folders_of
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.run_files import (
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.run_files import (
     MODEL,
     REPORT,
     SUMMARY,
@@ -31,7 +31,7 @@ from gossamer.core.run_files import (
     syncer_folder,
     worker_folder,
 )
-from gossamer.core.urls import scrubbed, without_secrets
+from gossamer.core.redaction import scrubbed, without_secrets
 from gossamer.errors import ConfigError, NotOwner
 from gossamer.notices import notify
 from gossamer.runtime.membership import persistence

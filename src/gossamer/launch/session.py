@@ -17,10 +17,10 @@ from gossamer.cluster.progress_lines import position_of, showing_progress
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.run_files import WORKER_GLOB
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.run_files import WORKER_GLOB
+from gossamer.core.process.signals import signals_call
 from gossamer.core.shell import gossamer_command
-from gossamer.core.signals import signals_call
 from gossamer.deployment import credentials_of
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed, Spoilt
 from gossamer.launch.programs import Program

@@ -23,9 +23,9 @@ from gossamer.cluster.net.certs import (
 )
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import ForeignPeer
-from gossamer.core.files import write_atomically
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.run_files import SITE_FILE_NOTE
 from gossamer.core.fingerprint import fingerprint
-from gossamer.core.run_files import SITE_FILE_NOTE
 from gossamer.errors import ConfigError, UnknownVersion
 from gossamer.launch.later_runs import run_folder, stamp_in
 from gossamer.recipe.overrides import apply_overrides

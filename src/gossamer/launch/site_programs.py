@@ -21,8 +21,8 @@ from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.program_fingerprint import of_command
 from gossamer.cluster.storage.home import Home
 from gossamer.core.fingerprint import fingerprint
+from gossamer.core.redaction import COPIED_TO, below
 from gossamer.core.units import parse_rate, write_rate
-from gossamer.core.urls import COPIED_TO, below
 from gossamer.errors import ConfigError
 from gossamer.launch.later_runs import run_folder, run_name, stamp_in
 from gossamer.launch.programs import SiteProgram

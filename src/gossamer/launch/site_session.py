@@ -38,10 +38,10 @@ from gossamer.cluster.outcome import (
 )
 from gossamer.cluster.program_fingerprint import JOB_IDS, record_outputs, record_program
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import FolderLock, complete, is_locked
-from gossamer.core.files import write_atomically
-from gossamer.core.run_files import worker_folder
-from gossamer.core.signals import signals_call
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.checkpoint_folders import FolderLock, complete, is_locked
+from gossamer.core.files.run_files import worker_folder
+from gossamer.core.process.signals import signals_call
 from gossamer.errors import ConfigError, CoordinatorReplaced, Interrupted, ProgramChanged, RunFailed
 from gossamer.launch.finished_run import (
     NEW_RUN_LOOKS,

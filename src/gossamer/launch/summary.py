@@ -7,8 +7,8 @@ from typing import Any, NotRequired, get_origin, get_type_hints
 from gossamer.cluster.coordinator.store import is_store
 from gossamer.cluster.storage.results import read_summary
 from gossamer.cluster.storage.totals import RunTotals
-from gossamer.core.files import SCHEMA_VERSION
-from gossamer.core.run_files import DELIVERED, SYNCER_GLOB, WORKER_GLOB
+from gossamer.core.files.atomic import SCHEMA_VERSION
+from gossamer.core.files.run_files import DELIVERED, SYNCER_GLOB, WORKER_GLOB
 from gossamer.errors import CheckpointError
 from gossamer.events import Lost, Summary
 from gossamer.launch.site_file import STORE_FILE

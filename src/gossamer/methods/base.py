@@ -24,8 +24,8 @@ from gossamer.errors import ConfigError
 from gossamer.notices import notify_once
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
+from gossamer.training.scaling.step_factor import ScalingRule
 from gossamer.training.settings import OWN_STEPS, Training, with_own_steps
-from gossamer.training.step_factor import ScalingRule
 
 SHARED: dict[str, Any] = {"shared": True}
 """Marks a hyperparameter that comparisons carry over from one method to the next."""
@@ -459,7 +459,7 @@ class Method(Settings):
 
     @property
     def scales_steps(self) -> bool:
-        """Return whether inner steps get the factor of `gossamer.training.step_factor`."""
+        """Return whether inner steps get the factor of `gossamer.training.scaling.step_factor`."""
         return False
 
     @property

@@ -20,7 +20,7 @@ Update      The default rule, without `due_steps` (`gossamer.decoupled.default.m
             The preset has `merge_every` = "auto" (`decoupled.merging`): the run's length and a
             merge's cost give an interval of at most H, frequent merges have no momentum, and slow
             links get low-rank factors. Its `step_factor` raises the inner rate where learners
-            divide a fixed amount of data (`gossamer.training.step_factor`).
+            divide a fixed amount of data (`gossamer.training.scaling.step_factor`).
             Its codecs are "auto": three levels, or int4 with one merge in a round. Learners and
             syncers keep their rounding errors for the next merge; where they cannot, it is int8.
 

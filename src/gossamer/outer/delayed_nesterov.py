@@ -6,7 +6,7 @@ arXiv:2401.09135, with its c = 0 (known from summaries).
 
 from torch import Tensor
 
-from gossamer.core.profiling import profiled
+from gossamer.core.tensors.profiling import profiled
 
 
 @profiled("outer_step")

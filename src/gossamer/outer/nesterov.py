@@ -5,9 +5,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from gossamer.core.heartbeat import beat
-from gossamer.core.profiling import profiled
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.profiling import profiled
+from gossamer.core.tensors.values import as_one_call
 from gossamer.outer.fused import fused_add_
 from gossamer.training.layout import blocks_of, pieces_in
 from gossamer.training.sharding import elementwise

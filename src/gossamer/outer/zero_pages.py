@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossamer.core.forks import drop_pages
+from gossamer.core.tensors.host_memory import drop_pages
 
 _MAP_NORESERVE = 0x4000  # <sys/mman.h>
 

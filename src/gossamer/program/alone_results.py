@@ -20,8 +20,8 @@ from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.revised_model import upload_results
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import remove
-from gossamer.core.run_files import SUMMARY, UNREVISED_MODEL, worker_name
+from gossamer.core.files.checkpoint_folders import remove
+from gossamer.core.files.run_files import SUMMARY, UNREVISED_MODEL, worker_name
 from gossamer.errors import ConfigError
 from gossamer.events import Boundary, ProcessTotals
 from gossamer.notices import notify

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.storage.home import Home
-from gossamer.core import grpc_environment
 from gossamer.core.debug_log import start_debug_log
-from gossamer.core.loader_signals import shield_loaders
+from gossamer.core.process import grpc_environment
+from gossamer.core.process.loader_signals import shield_loaders
 from gossamer.methods.base import Method
 from gossamer.program.alone import AloneRun
 from gossamer.program.ending.finished_runs import check_launched

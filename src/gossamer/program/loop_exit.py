@@ -21,7 +21,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from gossamer.core.exit_codes import EXIT_CODES
+from gossamer.core.process.exit_codes import EXIT_CODES
 from gossamer.errors import ConfigError, Interrupted
 
 _DROPS_ITERATOR = ("POP_TOP", "POP_ITER")  # as `break` and `return` do; neither can raise

@@ -16,7 +16,7 @@ from gossamer.program.schedule.program_schedules import ProgramSchedules
 from gossamer.runtime.membership.protocol import (
     SiteData,
 )
-from gossamer.training.whole_batch import RecentParts
+from gossamer.training.scaling.whole_batch import RecentParts
 
 _READING_PAST_S = 12 * 3600.0  # time allowed for an iterable to skip to the resumed position
 

@@ -20,10 +20,10 @@ from torch import Tensor
 
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
-from gossamer.core.checkpoint_folders import partial_of
-from gossamer.core.run_files import TRAINER_BEST
-from gossamer.core.stored_tensors import StoredTensors
-from gossamer.core.streams import mark_queued, queue_copy
+from gossamer.core.files.checkpoint_folders import partial_of
+from gossamer.core.files.run_files import TRAINER_BEST
+from gossamer.core.files.stored_tensors import StoredTensors
+from gossamer.core.tensors.streams import mark_queued, queue_copy
 from gossamer.errors import CheckpointError, RunFailed, UnknownVersion
 from gossamer.notices import notify
 from gossamer.program.ranks.site import notify_of_site
@@ -31,7 +31,7 @@ from gossamer.program.site.site_run import SiteRun
 from gossamer.runtime.transfer.best_model import BestHistory, SavedBest
 from gossamer.stored.trainer_best import LABEL_VERSION, open_label
 from gossamer.training.layout import plain_name
-from gossamer.training.model_tensors import exported_tensors
+from gossamer.training.model.saved_tensors import exported_tensors
 from gossamer.training.tensor_kinds import gradient_views
 
 _RECORD = ".record"  # no tensor of a module has this name

@@ -17,10 +17,10 @@ import tomli_w
 from pydantic import BaseModel, BeforeValidator, Field, SerializeAsAny, ValidationError
 
 from gossamer.cluster.settings import ClusterSettings
+from gossamer.core.checks import CLUSTER_WORKERS_MAX, SYNCERS_MAX, check_limit, shortened
 from gossamer.core.class_loading import located, reference_to
-from gossamer.core.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX, check_limit, shortened
+from gossamer.core.files.text_files import find_file, parse_toml, read_text
 from gossamer.core.settings import Scope, Settings, explain
-from gossamer.core.text_files import find_file, parse_toml, read_text
 from gossamer.core.tracking import TrackerName
 from gossamer.core.units import WITH_UNITS, units_needed
 from gossamer.errors import ConfigError, nearest

@@ -4,8 +4,8 @@ import tomllib
 from collections.abc import Sequence
 from typing import Any
 
-from gossamer.core.limits import NESTING_MAX, check_limit, shortened
-from gossamer.core.text_files import parse_toml
+from gossamer.core.checks import NESTING_MAX, check_limit, shortened
+from gossamer.core.files.text_files import parse_toml
 from gossamer.errors import ConfigError
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from gossamer.core.protocols import implements
+from gossamer.core.introspection import implements
 from gossamer.errors import ConfigError
 from gossamer.methods.base import training_of
 from gossamer.notices import notify_once

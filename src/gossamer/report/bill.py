@@ -10,7 +10,7 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from gossamer.core.files import write_atomically
+from gossamer.core.files.atomic import write_atomically
 from gossamer.notices import notify
 from gossamer.runtime.measure.costs import Bill, Span
 

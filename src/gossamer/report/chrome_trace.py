@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from gossamer.core.files import to_json
+from gossamer.core.files.atomic import to_json
 from gossamer.report.records import Record
 
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from gossamer.core.files import SCHEMA_VERSION, to_json, write_atomically
+from gossamer.core.files.atomic import SCHEMA_VERSION, to_json, write_atomically
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method

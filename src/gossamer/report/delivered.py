@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.results import read_summary
-from gossamer.core.run_files import BEST, CHANGED_BY_HOOKS, DELIVERED, REVISED, WORKER_GLOB
+from gossamer.core.files.run_files import BEST, CHANGED_BY_HOOKS, DELIVERED, REVISED, WORKER_GLOB
 
 Figures = Mapping[str, Any]
 

@@ -48,10 +48,9 @@ from gossamer.comm.mixing.anchored_average import RECORD
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.comm.mixing.merge import mean_of
 from gossamer.comm.state import below
-from gossamer.core.checkpoint_folders import complete, newest_whole, written_atomically
-from gossamer.core.files import link_or_copy
-from gossamer.core.protocols import implements
-from gossamer.core.run_files import (
+from gossamer.core.files.atomic import link_or_copy
+from gossamer.core.files.checkpoint_folders import complete, newest_whole, written_atomically
+from gossamer.core.files.run_files import (
     BEST,
     BEST_SIMULATED,
     DELIVERED,
@@ -64,7 +63,8 @@ from gossamer.core.run_files import (
     WORKER_GLOB,
     WORKER_PREFIX,
 )
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.stored_tensors import StoredTensors
+from gossamer.core.introspection import implements
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
@@ -79,7 +79,7 @@ from gossamer.tasks.models.portable import make_portable
 from gossamer.tasks.models.stop_tokens import GENERATION, add_stop_tokens
 from gossamer.tasks.site_data import build_task
 from gossamer.training.engine import Engine
-from gossamer.training.norm_statistics import NO_DATA, NUM_BATCHES, STALE
+from gossamer.training.model.norm_statistics import NO_DATA, NUM_BATCHES, STALE
 from gossamer.training.task import Prepares
 
 _OF_THE_DATA = ("data", "column", "answers_only", "hub_subset", "hub_split")

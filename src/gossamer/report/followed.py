@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store, check_store_version, is_in_use, is_store
-from gossamer.core.metrics_file import METRICS
-from gossamer.core.run_files import SUMMARY, WORKER_GLOB
+from gossamer.core.files.metrics_file import METRICS
+from gossamer.core.files.run_files import SUMMARY, WORKER_GLOB
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.report import bill

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned, order_of
-from gossamer.core.command_lines import without_values
+from gossamer.core.redaction import without_values
 from gossamer.core.shell import printable
 from gossamer.recipe.loading import flat
 from gossamer.report.ages import age_lines

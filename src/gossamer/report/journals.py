@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.fold import Event, RunFold
-from gossamer.core.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB
+from gossamer.core.files.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB
 from gossamer.events import ENDINGS, INCIDENTS
 from gossamer.report.long_journals import JournalReader
 from gossamer.report.run_folder import read_json_object

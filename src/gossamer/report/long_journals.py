@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from gossamer.core.metrics_file import MetricsFile
-from gossamer.core.thinning import thinned
+from gossamer.core.files.metrics_file import MetricsFile
+from gossamer.core.metrics import thinned
 
 ROUNDS_MAX = 5000  # of a journal that is read whole
 _NEWEST = 100  # points of a curve that all stay

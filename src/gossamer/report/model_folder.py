@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from gossamer.core.checkpoint_folders import appear
-from gossamer.core.files import write_atomically
-from gossamer.core.run_files import MODEL, MODEL_LISTING
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.checkpoint_folders import appear
+from gossamer.core.files.run_files import MODEL, MODEL_LISTING
 
 
 @contextmanager

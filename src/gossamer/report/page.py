@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from gossamer.core.files import to_json
+from gossamer.core.files.atomic import to_json
 from gossamer.core.metrics import GOODPUT_MEANING
 from gossamer.core.shell import needs_extra, printable
 from gossamer.core.units import format_duration

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gossamer.cluster.storage.fold import RunFold
-from gossamer.core.checkpoint_folders import is_locked
-from gossamer.core.run_files import SUMMARY
+from gossamer.core.files.checkpoint_folders import is_locked
+from gossamer.core.files.run_files import SUMMARY
 from gossamer.core.shell import printable
 from gossamer.errors import ConfigError
 from gossamer.events import INCIDENTS

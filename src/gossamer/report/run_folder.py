@@ -27,16 +27,8 @@ from safetensors.torch import load
 from torch import Tensor
 
 from gossamer.cluster.storage.selection import newest_folder, result_in, select_models
-from gossamer.core.checkpoint_folders import (
-    FolderLock,
-    complete,
-    is_empty,
-    newest_whole,
-    sweep,
-    written_atomically,
-)
 from gossamer.core.class_loading import reference_to
-from gossamer.core.files import (
+from gossamer.core.files.atomic import (
     HOSTS_JSON,
     PROGRAM_JSON,
     SCHEMA_VERSION,
@@ -45,13 +37,20 @@ from gossamer.core.files import (
     to_json,
     write_atomically,
 )
-from gossamer.core.metrics_file import METRICS, MetricsFile, check_version
-from gossamer.core.protocols import implements
-from gossamer.core.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
+from gossamer.core.files.checkpoint_folders import (
+    FolderLock,
+    complete,
+    is_empty,
+    newest_whole,
+    sweep,
+    written_atomically,
+)
+from gossamer.core.files.metrics_file import METRICS, MetricsFile, check_version
+from gossamer.core.files.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
+from gossamer.core.files.stored_tensors import StoredTensors, save_atomically
+from gossamer.core.files.text_files import read_text
+from gossamer.core.introspection import implements
 from gossamer.core.shell import gossamer_command
-from gossamer.core.stored_tensors import StoredTensors
-from gossamer.core.tensor_saving import save_atomically
-from gossamer.core.text_files import read_text
 from gossamer.core.tracking import Tracking
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.recipe.loading import (

@@ -10,7 +10,7 @@ from statistics import fmean, median, median_low
 from typing import NamedTuple
 
 from gossamer.comm.slow_links import SHARE_MIN
-from gossamer.core.cores import THREADS_MAX
+from gossamer.core.process.cores import THREADS_MAX
 from gossamer.core.units import format_duration, format_megabits
 from gossamer.methods.base import Method
 from gossamer.printing import with_machine

@@ -40,7 +40,7 @@ from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
 from gossamer.core.seeding import torch_stream
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.decoupled.storage.pending_weights import PendingWeights
 from gossamer.decoupled.storage.update_log import UpdateLog

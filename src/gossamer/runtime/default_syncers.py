@@ -1,6 +1,6 @@
 """The number of syncers that a prepared run gets if its user has chosen none."""
 
-from gossamer.core.limits import SYNCERS_MAX
+from gossamer.core.checks import SYNCERS_MAX
 from gossamer.methods.base import Method
 
 SITES_MIN = 3  # with two, each link carries the same bytes wherever the syncers are

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, state_tensors
-from gossamer.core.cgroups import memory_left_bytes, read_number
+from gossamer.core.process.cgroups import memory_left_bytes, read_number
 from gossamer.core.units import format_bytes, format_count
 from gossamer.decoupled.default.merge_policy import open_values_max
 from gossamer.errors import ConfigError
@@ -19,7 +19,7 @@ from gossamer.runtime.guard.updates import needs_copy
 from gossamer.training.batches import cut, moved
 from gossamer.training.devices import unused_bytes
 from gossamer.training.layout import ParameterLayout, Slot
-from gossamer.training.optimizers import InnerOptimizer
+from gossamer.training.optimizers.inner import InnerOptimizer
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task

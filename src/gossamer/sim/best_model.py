@@ -8,8 +8,8 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from gossamer.core.checkpoint_folders import check_version
-from gossamer.core.tensor_saving import save_atomically
+from gossamer.core.files.checkpoint_folders import check_version
+from gossamer.core.files.stored_tensors import save_atomically
 from gossamer.errors import CheckpointError
 from gossamer.runtime.membership.protocol import BestRound
 from gossamer.training.devices import to_host

@@ -21,7 +21,7 @@ A checkpoint is dropped where a process ends, returns or is evicted meanwhile; t
 Layout of a checkpoint folder `round-000012`: `worker-003.safetensors` for each worker, such files
 of syncers, letters and measurements, and `state.json` with everything else. It is written under a
 temporary name and renamed when complete. `state.json` has a checksum of each file and of itself
-(`core.checkpoint_folders`).
+(`core.files.checkpoint_folders`).
 """
 
 import dataclasses
@@ -49,7 +49,7 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.comm.tags import Tag
-from gossamer.core.checkpoint_folders import (
+from gossamer.core.files.checkpoint_folders import (
     STATE,
     appear,
     check_versions,
@@ -59,9 +59,9 @@ from gossamer.core.checkpoint_folders import (
     remove,
     seal,
 )
+from gossamer.core.files.run_files import round_name
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.core.fingerprint import first_difference
-from gossamer.core.run_files import round_name
-from gossamer.core.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.events import Checkpoint
 from gossamer.runtime.identity.description import check_model

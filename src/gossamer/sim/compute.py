@@ -13,7 +13,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from gossamer.core.cores import THREADS_MAX
+from gossamer.core.process.cores import THREADS_MAX
 from gossamer.core.seeding import stream
 from gossamer.core.settings import Scope, Settings
 from gossamer.core.units import Count, Duration, Rate

@@ -3,7 +3,7 @@
 from functools import partial
 
 from gossamer.comm.mixing.costs import MergeWork, SiteWork, syncer_threads
-from gossamer.core.cores import THREADS_MAX
+from gossamer.core.process.cores import THREADS_MAX
 from gossamer.decoupled.codec_costs import costs_with
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.disk_clock import READ_BYTES

@@ -16,8 +16,7 @@ from gossamer.comm.ledger import Ledger
 from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.comm.segments import TABLE
 from gossamer.comm.state import progress_of, put_back, tensors_by_name
-from gossamer.core.checks import prefixed
-from gossamer.core.limits import WORKERS_MAX, check_limit
+from gossamer.core.checks import WORKERS_MAX, check_limit, prefixed
 from gossamer.core.seeding import derive_seed
 from gossamer.decoupled.letters import NOTHING
 from gossamer.decoupled.messages import Metadata, Remainder

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from gossamer.core.gc_tuning import light_collector
+from gossamer.core.process.gc_tuning import light_collector
 from gossamer.errors import GossamerError
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.simulate import SimulationResult, simulate

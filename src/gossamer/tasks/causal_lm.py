@@ -13,7 +13,7 @@ from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 from torch import Tensor, nn
 
 from gossamer.core.checks import prefixed
-from gossamer.core.text_files import find_file
+from gossamer.core.files.text_files import find_file
 from gossamer.errors import ConfigError, close_name, nearest
 from gossamer.notices import notify
 from gossamer.tasks.data.answers import ExampleEncoder

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset
 
 from gossamer.core.checks import check_positive, prefixed
-from gossamer.core.text_files import find_file
+from gossamer.core.files.text_files import find_file
 from gossamer.errors import ConfigError
 from gossamer.tasks.data.image_files import (
     NAMED_IMAGES,

@@ -7,9 +7,9 @@ from typing import ClassVar, Literal, Self
 from pydantic import Field
 
 from gossamer.core.checks import prefixed
+from gossamer.core.files.text_files import find_file
+from gossamer.core.introspection import signature_of
 from gossamer.core.settings import Settings
-from gossamer.core.signatures import signature_of
-from gossamer.core.text_files import find_file
 from gossamer.errors import ConfigError
 from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training

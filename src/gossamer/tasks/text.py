@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import nn
 
-from gossamer.core.text_files import decode
+from gossamer.core.files.text_files import decode
 from gossamer.errors import ConfigError, nearest
 from gossamer.notices import notify
 from gossamer.tasks.data.documents import DEFAULT_COLUMN

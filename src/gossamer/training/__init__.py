@@ -1,11 +1,16 @@
-"""Training of one model replica, without communication.
+"""Training of one model replica, without communication between sites. Start with `engine`.
 
-- `task`: the protocol that a task implements; `settings`: the recipe's `[train]` section.
-- `layout`, `buffers`, `replica`: a model's state as flat vectors.
-- `blocks`, `decoder`: the parts of a model, found from its layout.
-- `engine`: inner steps and evaluation; `batched`: the same for many replicas in one pass.
-- `step_watcher`: how a real run times an engine's steps; `closures`: for optimizers' hooks.
-- `optimizers`, `devices`, `batches`, `generate`: inner optimizers, devices, batches, text sampling.
+- `task`: the protocol that a task implements; `settings`, `data_shares`: the recipe's `[train]`.
+- `layout`, `replica`: a model's state as flat vectors; `model/`: its parts, buffers and other
+  state.
+- `engine`: inner steps and evaluation; with `forward_passes`, `generate` and `trial_export`.
+- `batched`, `stacked`: the steps of many small replicas in one pass.
+- `turn`: steps beside a method's other work; `step_hooks`: how other code follows them.
+- `optimizers/`: inner optimizers and their state.
+- `scaling/`, `divided_steps`: learning rates and clipping where sites divide the steps or the
+  batch.
+- `devices`, `device_room`, `batches`, `tensor_kinds`: where tensors lie, and how they are moved.
+- `sharding/`: tensors that lie on the ranks of a site.
 
-May import `errors`, `stored`, `utils`, `settings` and `tracking`.
+May import `core` and the layers below it.
 """

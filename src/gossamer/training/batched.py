@@ -10,20 +10,26 @@ unbatched ones by rounding, which AdamW magnifies where a gradient is close to z
 Several runs can share a pass, too: see `JointPass`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from threading import Condition
 
 import torch
 from torch import Tensor
 
-from gossamer.core.tensors import norm_of
+from gossamer.core.tensors.values import norm_of
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.training.engine import Engine
-from gossamer.training.rendezvous import Rendezvous
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
-from gossamer.training.stacked_model import Rows, StackedModel, cannot_batch
-from gossamer.training.stacked_moments import StackedMoments, refuse_unbatched
+from gossamer.training.stacked import (
+    Rows,
+    StackedModel,
+    StackedMoments,
+    cannot_batch,
+    refuse_unbatched,
+)
 from gossamer.training.task import Task
 
 _TOLERANCE = 1e-3  # of the first gradients, relative; wrong ones are off by far more
@@ -38,6 +44,52 @@ _PER_RUN_SETTINGS = {
     "schedule_steps",
     "final_learning_rate",
 }
+
+
+class Rendezvous[W]:
+    """Collects the work of several threads, of which only one runs at a time.
+
+    So torch's global state (random generators, the choice of attention) never changes under a
+    thread: others run only while it waits in `do`.
+
+    Args:
+        num_threads: number of threads; each runs entirely within `turn`.
+        do_all: does the work that the remaining threads have submitted.
+    """
+
+    def __init__(self, num_threads: int, do_all: Callable[[Sequence[W]], None]) -> None:
+        self._num_left = num_threads
+        self._do_all = do_all
+        self._changed = Condition()
+        self._submitted: list[W] = []
+        self._num_done = 0  # calls of `do_all` so far
+
+    @contextmanager
+    def turn(self) -> Iterator[None]:
+        """Wait for this thread's turn, and take part until the end of the block."""
+        with self._changed:
+            try:
+                yield
+            finally:
+                self._num_left -= 1
+                self._do_if_all_are_here()
+
+    def do(self, work: W) -> None:
+        """Submit work, and wait until all other threads have submitted theirs or left."""
+        mine = self._num_done
+        self._submitted.append(work)
+        self._do_if_all_are_here()
+        self._changed.wait_for(lambda: self._num_done > mine)
+
+    def _do_if_all_are_here(self) -> None:
+        if self._submitted and len(self._submitted) == self._num_left:
+            submitted = self._submitted
+            self._submitted = []
+            try:
+                self._do_all(submitted)
+            finally:  # an error ends this thread; nobody waits for it
+                self._num_done += 1
+                self._changed.notify_all()
 
 
 @dataclass(eq=False)

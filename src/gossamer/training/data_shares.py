@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from numbers import Real
 from typing import Literal
 
-from gossamer.core.limits import shortened
+from gossamer.core.checks import shortened
 
 DataWeights = Literal["size", "equal"] | tuple[float, ...]
 Shares = tuple[float, ...]

@@ -16,8 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 import torch
 from torch import Tensor
 
-from gossamer.core.pinned import pin_in_place
-from gossamer.core.streams import finish_queued, new_stream, on_stream
+from gossamer.core.tensors.streams import finish_queued, new_stream, on_stream, pin_in_place
 from gossamer.training.devices import spare_bytes
 from gossamer.training.layout import views_of
 

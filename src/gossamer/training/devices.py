@@ -3,24 +3,29 @@
 Methods see tensors of the replica's device only; payloads travel in host memory. Each new tensor
 names its device, so that a program's default device changes nothing, and each thread that computes
 sets its current device. `device` and `compile` may differ between workers.
+
+A compiled module that must not compile anew is called `uncompiled`. PyTorch's stance belongs to the
+process. If two threads each restored the one that they had found, the later could leave compilation
+switched off for good.
 """
 
 import os
 import platform
 import shutil
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from gossamer.core.forks import private
-from gossamer.core.heartbeat import beat
-from gossamer.core.streams import (
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.host_memory import private
+from gossamer.core.tensors.streams import (
     finish_queued,
     ignore_graph_captures,
     new_stream,
@@ -37,6 +42,9 @@ _PIECE_VALUES = 1 << 22  # copied at a time between a device and host memory
 _PINNED_LEAST = 1 << 16  # values; fewer are copied as fast from ordinary memory
 _PINNED_BYTES_MAX = 1 << 26  # of one tensor; PyTorch never returns such memory
 _HAS_CPUINFO = Path("/proc/cpuinfo").is_file()
+_lock = threading.RLock()  # the garbage collector may close a block
+_stance = ExitStack()
+_blocks: list[None] = []  # that are open, in any thread
 
 
 def check_device(name: str) -> None:
@@ -377,3 +385,19 @@ def require_compiler(device: torch.device) -> None:
 def rounding(device: torch.device) -> AbstractContextManager[object]:
     """Return a context in which matrix products are computed in bf16, and sums in fp32."""
     return torch.autocast(device.type, dtype=torch.bfloat16)
+
+
+@contextmanager
+def uncompiled() -> Iterator[None]:
+    """Let compiled functions run eagerly, until no thread is in such a block."""
+    with _lock:
+        if not _blocks:
+            _stance.enter_context(torch.compiler.set_stance("force_eager"))
+        _blocks.append(None)
+    try:
+        yield
+    finally:
+        with _lock:
+            _blocks.pop()
+            if not _blocks:
+                _stance.close()

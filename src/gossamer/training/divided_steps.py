@@ -2,9 +2,9 @@
 
 from torch import Tensor
 
-from gossamer.training.gradient_noise import MEASURED_EVERY, GradientNoise
 from gossamer.training.replica import Replica
-from gossamer.training.whole_batch import RecentParts, sketch_of, whole_norm
+from gossamer.training.scaling.rate_limits import MEASURED_EVERY, GradientNoise
+from gossamer.training.scaling.whole_batch import RecentParts, sketch_of, whole_norm
 
 
 def noise_of(replica: Replica) -> GradientNoise:

@@ -22,13 +22,11 @@ from weakref import WeakSet
 import torch
 from torch import Tensor, nn
 
-from gossamer.core.eager import uncompiled
-from gossamer.core.protocols import implements
+from gossamer.core.introspection import implements
 from gossamer.core.seeding import derive_seed
-from gossamer.core.tensors import norm_of
+from gossamer.core.tensors.values import norm_of
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.training.batches import cut, cut_to, moved, part_of, shrunk
-from gossamer.training.buffers import BufferLayout
 from gossamer.training.data_shares import shares_of
 from gossamer.training.devices import (
     Generators,
@@ -38,24 +36,28 @@ from gossamer.training.devices import (
     move_model,
     rounding,
     to_device,
+    uncompiled,
 )
 from gossamer.training.divided_steps import DividedSteps, noise_of
+from gossamer.training.forward_passes import (
+    check_parts,
+    log_probabilities,
+    micro_batch_size,
+    probe_logits,
+)
 from gossamer.training.generate import stream
-from gossamer.training.gradient_noise import GradientNoise, is_of_adagrad, is_of_sgd
 from gossamer.training.layout import ParameterLayout, gather, merge, scatter
-from gossamer.training.micro_batches import check_parts, micro_batch_size, probe_logits
-from gossamer.training.model_tensors import exported_tensors
-from gossamer.training.norm_statistics import NormStatistics
-from gossamer.training.optimizer_classes import is_own
-from gossamer.training.optimizers import InnerOptimizer, hidden_matrices, learning_rate_at
-from gossamer.training.probes import log_probabilities
+from gossamer.training.model.buffers import BufferLayout
+from gossamer.training.model.norm_statistics import NormStatistics
+from gossamer.training.model.saved_tensors import exported_tensors
+from gossamer.training.model.watch import SharedModuleCheck, check_viewable
+from gossamer.training.optimizers.inner import InnerOptimizer, hidden_matrices, learning_rate_at
 from gossamer.training.replica import Replica, TrainReport
-from gossamer.training.safe_rates import safe_rate
-from gossamer.training.settings import Training
-from gossamer.training.shared_module import SharedModuleCheck, check_viewable
-from gossamer.training.step_factor import Scaling, ScalingRule
-from gossamer.training.step_plan import StepPlan
-from gossamer.training.step_watcher import StepWatcher
+from gossamer.training.scaling.rate_limits import GradientNoise, is_of_adagrad, is_of_sgd, safe_rate
+from gossamer.training.scaling.step_factor import Scaling, ScalingRule
+from gossamer.training.scaling.step_plan import StepPlan
+from gossamer.training.settings import Training, is_own
+from gossamer.training.step_hooks import StepWatcher
 from gossamer.training.task import (
     Batch,
     Counts,

@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.core.heartbeat import beat
-from gossamer.core.host_memory import returned_memory
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.host_memory import returned_memory
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import ConfigError, nearest
 from gossamer.training.sharding import ShardedTensor, copy_all
 from gossamer.training.tensor_kinds import unusual_kind

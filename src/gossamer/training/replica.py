@@ -10,7 +10,7 @@ from torch import Tensor
 from gossamer.errors import ConfigError
 from gossamer.training.device_room import DeviceRoom
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.step_factor import ScalingRule
+from gossamer.training.scaling.step_factor import ScalingRule
 
 EARLY_STEPS = 16
 

@@ -20,7 +20,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
-from gossamer.core.protocols import implements
+from gossamer.core.introspection import implements
 from gossamer.errors import ConfigError
 from gossamer.training.generate import Writer
 

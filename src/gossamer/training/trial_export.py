@@ -13,7 +13,7 @@ from typing import Protocol, runtime_checkable
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from gossamer.core.protocols import implements
+from gossamer.core.introspection import implements
 from gossamer.errors import ConfigError
 from gossamer.training.devices import host_copy
 from gossamer.training.engine import Engine

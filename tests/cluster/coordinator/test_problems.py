@@ -15,7 +15,7 @@ import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.coordinator.history import CODES_MAX
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
-from gossamer.core.metrics_file import MetricsFile
+from gossamer.core.files.metrics_file import MetricsFile
 from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import MAX_MESSAGE_BYTES, encode
 from harnesses.coordinators import running

@@ -18,7 +18,7 @@ from gossamer.cluster.process import base
 from gossamer.cluster.process.trainer import print_stacks
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.comm.context import Context, MethodState
-from gossamer.core.host_memory import return_unused_memory, returned_memory
+from gossamer.core.tensors.host_memory import return_unused_memory, returned_memory
 from gossamer.methods import LocalSGD
 from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.tasks.toy import TinyMLP

@@ -18,7 +18,7 @@ from gossamer.cluster.process.disk_keeper import DiskKeeper, NeedsTurn
 from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.disk_room import DiskRoom, bytes_in
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
-from gossamer.core.run_files import RESERVED
+from gossamer.core.files.run_files import RESERVED
 from gossamer.errors import ConfigError, DiskFull
 from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Needs
 from gossamer.runtime.membership.lineage import Retention

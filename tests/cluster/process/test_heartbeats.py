@@ -16,7 +16,9 @@ from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.export import save_model
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage import tensor_file
-from gossamer.core import checkpoint_folders, heartbeat, pieces
+from gossamer.core.files import checkpoint_folders
+from gossamer.core.process import heartbeat
+from gossamer.core.tensors import values
 from gossamer.program.ranks.site import Site
 from gossamer.runtime.membership.protocol import Report
 from gossamer.runtime.membership.spec import RunSpec
@@ -111,7 +113,7 @@ def test_work_that_advances_may_outlast_the_patience(
     """Each of six pieces of a copy from the model, to it, or to the disk takes 6 s."""
     monkeypatch.setattr("gossamer.runtime.membership.records.OWN_WORK_PATIENCE_S", 20.0)
     workers, slowed = TwoWorkers(tmp_path, monkeypatch), list[None]()
-    owner, name = (pieces, "raw_bytes") if slow == "save" else (Site, slow)
+    owner, name = (values, "raw_bytes") if slow == "save" else (Site, slow)
     original = getattr(owner, name)
 
     def piece(*args: Any) -> Any:
@@ -131,7 +133,7 @@ def test_a_disk_that_hangs_is_waited_for_and_then_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossamer.runtime.membership.records.OWN_WORK_PATIENCE_S", 60.0)
-    workers, raw_bytes = TwoWorkers(tmp_path, monkeypatch), pieces.raw_bytes
+    workers, raw_bytes = TwoWorkers(tmp_path, monkeypatch), values.raw_bytes
 
     def hanging(tensor: Tensor) -> Tensor:
         if workers.is_slow_worker() and not workers.losses:
@@ -143,7 +145,7 @@ def test_a_disk_that_hangs_is_waited_for_and_then_named(
             wait_until(lambda: workers.losses and not workers.is_other_running())
         return raw_bytes(tensor)
 
-    monkeypatch.setattr(pieces, "raw_bytes", hanging)
+    monkeypatch.setattr(values, "raw_bytes", hanging)
     assert workers.run() == [2, 2]  # the late worker gets the final model
     (loss,) = workers.losses
     assert loss.worker == 1

@@ -12,7 +12,7 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.storage.selection import read_label, select_models
-from gossamer.core.checkpoint_folders import complete, read_sealed
+from gossamer.core.files.checkpoint_folders import complete, read_sealed
 from gossamer.lab.replay.conductor import Replay
 from gossamer.lab.replay.tapes import read_tapes
 from gossamer.launch.rollback import roll_back

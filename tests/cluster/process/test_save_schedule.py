@@ -14,7 +14,7 @@ from torch import nn
 import gossamer as gm
 from gossamer.cluster.process import save_schedule, saving, shutdown
 from gossamer.cluster.process.save_schedule import SaveSchedule
-from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files.checkpoint_folders import complete
 from gossamer.errors import Interrupted
 from gossamer.program.state import parameters
 from gossamer.runtime.membership.protocol import CheckpointPlan

@@ -18,7 +18,7 @@ from gossamer.cluster.storage import checkpoint, host_copies
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.tensor_file import write_tensors
-from gossamer.core import checkpoint_folders
+from gossamer.core.files import checkpoint_folders
 from gossamer.errors import Interrupted
 from gossamer.tasks.toy import TinyMLP
 from harnesses.checkpoints import trained

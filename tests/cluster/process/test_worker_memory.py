@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
-from gossamer.core.host_memory import return_freed_memory
+from gossamer.core.tensors.host_memory import return_freed_memory
 from harnesses.processes import Cluster
 
 PROGRAM = """
@@ -29,7 +29,7 @@ def rss():
 done = None
 if sys.argv[1] == "yes":
     sys.modules["torch"] = MagicMock()  # its import takes seconds, and the function needs none
-    from gossamer.core.host_memory import return_freed_memory
+    from gossamer.core.tensors.host_memory import return_freed_memory
     done = return_freed_memory()
 before = rss()
 for _ in range(3):

@@ -14,7 +14,7 @@ from gossamer.cluster.storage.best_copy import BestMirror
 from gossamer.cluster.storage.mirror import SiteMirror
 from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
 from gossamer.cluster.storage.selection import Selection, Which, select_models
-from gossamer.core.checkpoint_folders import STATE, read_sealed, seal
+from gossamer.core.files.checkpoint_folders import STATE, read_sealed, seal
 from gossamer.errors import CheckpointError
 
 STOPPED = Path(__file__).parents[2] / "releases/stored/1e1035d4/stopped"

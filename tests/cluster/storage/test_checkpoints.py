@@ -20,8 +20,8 @@ from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpo
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import shared_tensors
-from gossamer.core.checkpoint_folders import FolderLock, read_sealed
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.checkpoint_folders import FolderLock, read_sealed
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.launch.recipe_session import first_round

@@ -32,8 +32,8 @@ from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.results import write_final, write_summary
 from gossamer.cluster.storage.tape import TAPE
 from gossamer.cluster.storage.tensor_file import write_tensors
-from gossamer.core.checkpoint_folders import LOCK
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.checkpoint_folders import LOCK
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.methods import build_method
 from gossamer.methods.base import MethodState

@@ -15,7 +15,7 @@ from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, Wor
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
-from gossamer.core.checkpoint_folders import read_sealed
+from gossamer.core.files.checkpoint_folders import read_sealed
 from gossamer.runtime.membership.lineage import Retention, series_of
 from gossamer.runtime.membership.protocol import Rollback
 from harnesses.checkpoints import RUN, trained

@@ -14,8 +14,8 @@ from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import moments_of
-from gossamer.core.checkpoint_folders import STATE, Damaged, read_sealed, seal
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.checkpoint_folders import STATE, Damaged, read_sealed, seal
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.methods import build_method
 from gossamer.tasks.toy import TinyMLP

@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 
 from gossamer.cluster.storage import pretrained
 from gossamer.cluster.storage.pretrained import saved_places, saved_tensor
-from gossamer.core.run_files import EMA_WEIGHTS
+from gossamer.core.files.run_files import EMA_WEIGHTS
 from gossamer.errors import CheckpointError
 
 

@@ -16,7 +16,7 @@ from gossamer.cluster.storage import remote
 from gossamer.cluster.storage.abandoned import ROLLBACKS, write_rollbacks
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.state_copies import copies_folder
-from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files.checkpoint_folders import complete
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.launch.fetching import export_url
 from gossamer.runtime.membership.protocol import Rollback

@@ -24,8 +24,8 @@ from gossamer.cluster.storage.results import read_final, write_final
 from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
 from gossamer.comm.manifest import Item, Writing, parts_of, round_as_sent_
 from gossamer.comm.state import check_state, state_tensors
-from gossamer.core.heartbeat import beat, listening
-from gossamer.core.run_files import FINAL
+from gossamer.core.files.run_files import FINAL
+from gossamer.core.process.heartbeat import beat, listening
 from gossamer.errors import ConfigError, EncodingError
 from gossamer.methods.diloco import DiLoCoState
 from gossamer.runtime.state_transfer import digest

@@ -12,9 +12,9 @@ import torch
 from safetensors.torch import save_file
 
 import gossamer as gm
-from gossamer.core import stored_tensors
-from gossamer.core.checkpoint_folders import LOCK, FolderLock, complete, is_locked
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files import stored_tensors
+from gossamer.core.files.checkpoint_folders import LOCK, FolderLock, complete, is_locked
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.report.run_folder import claim_folder
 from gossamer.sim.listener import Listener

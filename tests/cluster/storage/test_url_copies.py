@@ -23,8 +23,8 @@ from gossamer.cluster.storage.mirror import BucketMirror
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.comm import transfers
-from gossamer.core.checkpoint_folders import complete, partial_of, read_sealed, seal
-from gossamer.core.files import refuse_url
+from gossamer.core.files.atomic import refuse_url
+from gossamer.core.files.checkpoint_folders import complete, partial_of, read_sealed, seal
 from gossamer.core.units import format_bytes
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.notices import notify

@@ -29,7 +29,7 @@ from gossamer.cluster.transport.stream import WAITS
 from gossamer.cluster.transport.wire import Header, Reason, Reply
 from gossamer.comm import traffic
 from gossamer.comm.context import Tag
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.tensors.values import raw_bytes
 from gossamer.errors import ConfigError, LinkFailed, TimedOut
 from harnesses.conformance.harness import PATIENCE_S, numbers
 from harnesses.transports import RUN, connected, run

@@ -14,7 +14,7 @@ from gossamer.cluster.transport import wire
 from gossamer.cluster.transport.wire import DTYPES, Header, Reason, Refused, Reply
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.tensors.values import raw_bytes
 from gossamer.errors import LinkFailed
 from gossamer.printing import printable
 from harnesses.conformance.harness import payloads, same_bits

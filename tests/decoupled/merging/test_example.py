@@ -11,8 +11,8 @@ from torch.nn.utils import parameters_to_vector
 import gossamer as gm
 from gossamer.decoupled.merging.relearning import Relearning
 from gossamer.tasks.toy import TinyMLP
-from gossamer.training.optimizers import learning_rate_at
-from gossamer.training.safe_rates import safe_rate
+from gossamer.training.optimizers.inner import learning_rate_at
+from gossamer.training.scaling.rate_limits import safe_rate
 from harnesses.decoupled_runs import QUIET
 
 pytestmark = pytest.mark.extended

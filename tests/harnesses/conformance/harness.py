@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.tags import Tag
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.tensors.values import raw_bytes
 from gossamer.decoupled.letters import Mail
 from gossamer.errors import CommError
 from gossamer.runtime.transport import Transport

@@ -1,4 +1,7 @@
-"""The end of a run over SSH, by itself or by `gossamer stop`, and the fetching of its results."""
+"""Shows a run over SSH to its end, by itself or by `gossamer stop`, and says what it has left.
+
+The steps between the lines that it prints are in `launch.ssh.ending`.
+"""
 
 import sys
 from collections.abc import Callable
@@ -8,7 +11,7 @@ from pathlib import Path
 
 from gossamer.cli.ending import note_results
 from gossamer.cli.options import print_json
-from gossamer.core.run_files import MODEL, SUMMARY
+from gossamer.core.files.run_files import MODEL, SUMMARY
 from gossamer.core.shell import gossamer_command, print_note
 from gossamer.errors import GossamerError, Interrupted, RunFailed
 from gossamer.launch.ssh import console, tunnels
@@ -26,7 +29,7 @@ from gossamer.launch.ssh.ending import (
 )
 from gossamer.launch.ssh.fetching import results
 from gossamer.launch.ssh.fetching.download import FROM_OTHERS, billed
-from gossamer.launch.ssh.fetching.user_files import EventFiles
+from gossamer.launch.ssh.fetching.user_files import FILES, EventFiles, fetch_outputs
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.folders import LOG
 from gossamer.launch.ssh.host.processes import FAILED
@@ -88,7 +91,7 @@ def _fetch_finished(folder: Path, monitor: Monitor) -> None:
     try:
         with billed(folder, nodes) as download:
             fetch_with_best(folder, download)
-            has_files = results.fetch_outputs(folder, finished or failed, download)
+            has_files = fetch_outputs(folder, finished or failed, download)
     except GossamerError as error:
         error.add_note(how_to_continue(folder))
         raise
@@ -160,7 +163,7 @@ def _fetch_ended(folder: Path, nodes: list[Node]) -> bool:
         nodes = [node for node in download.nodes if node.is_connected]
         is_finished = HostsRecord.read(folder).is_fetched or results.has_finished(nodes)
         sites = [node for node in nodes if node.index is not None]
-        has_files = results.fetch_outputs(folder, sites, download)
+        has_files = fetch_outputs(folder, sites, download)
     _write_results(folder, is_finished=is_finished, has_files=has_files)
     if not is_finished:
         print_note(how_to_continue(folder))
@@ -221,7 +224,7 @@ def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
     if status is not None:
         _note_verdict(folder, status)
     what = "the trained model" if is_finished else "the model so far"
-    note_results(written, what, folder / results.FILES if has_files else None)
+    note_results(written, what, folder / FILES if has_files else None)
     purpose = "to free the hosts' disks"
     if not is_finished:
         purpose += ", after which the run cannot continue"

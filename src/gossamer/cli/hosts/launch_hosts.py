@@ -8,7 +8,7 @@ from typing import Any
 
 from gossamer.cli.hosts.ending import fetch_without_coordinator, follow
 from gossamer.cli.options import print_json
-from gossamer.core.run_files import MODEL
+from gossamer.core.files.run_files import MODEL
 from gossamer.core.shell import print_note
 from gossamer.launch.ssh.starting.launcher import Launcher
 from gossamer.launch.ssh.starting.start import Ready

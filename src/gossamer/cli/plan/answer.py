@@ -7,10 +7,18 @@ from rich.table import Table
 from gossamer.cli.plan.network import site_name
 from gossamer.comm.mixing.slice_sizes import SLICE_CODEC
 from gossamer.comm.transfers import QUIET_S
-from gossamer.core.cores import THREADS_MAX
-from gossamer.core.ranges import Range, format_durations, format_factors, format_span
+from gossamer.core.process.cores import THREADS_MAX
 from gossamer.core.shell import printable
-from gossamer.core.units import format_bytes, format_count, format_duration, write_rate
+from gossamer.core.units import (
+    Range,
+    format_bytes,
+    format_count,
+    format_duration,
+    format_durations,
+    format_factors,
+    format_span,
+    write_rate,
+)
 from gossamer.lab.plan.decision import ALONE, Change, Decision, DroppedSite, faster_without_loss
 from gossamer.lab.plan.estimate import Alone, RunEstimate, estimate_or_reason, evidence_name
 from gossamer.lab.plan.evidence import LIKE_DILOCO

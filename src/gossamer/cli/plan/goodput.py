@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from gossamer.cli.options import JsonOption, print_json
-from gossamer.core.checks import prefixed
-from gossamer.core.limits import GOODPUT_STEPS_MAX, WORKERS_MAX
+from gossamer.core.checks import GOODPUT_STEPS_MAX, WORKERS_MAX, prefixed
 from gossamer.core.units import format_count, parse_count, parse_duration
 from gossamer.errors import ConfigError
 from gossamer.lab.experiments.pool import JobsOption, beside, print_findings, run_cells

@@ -1,11 +1,8 @@
 """`gossamer plan --hosts ... -- PROGRAM`: a trial on the hosts, and the answer from its figures."""
 
-import os
 import sys
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, redirect_stdout
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from contextlib import redirect_stdout
 from typing import Any
 
 import typer
@@ -13,10 +10,15 @@ import typer
 from gossamer.cli.options import print_json
 from gossamer.cli.plan.short import as_json, check_count, comparison_lines, needs_lines
 from gossamer.cluster.net.link_options import known_rate
-from gossamer.core.ranges import Range, format_durations
 from gossamer.core.shell import gossamer_command, print_note, printable
-from gossamer.core.units import format_count, format_duration, format_megabits
-from gossamer.errors import ConfigError, Interrupted
+from gossamer.core.units import (
+    Range,
+    format_count,
+    format_duration,
+    format_durations,
+    format_megabits,
+)
+from gossamer.errors import ConfigError
 from gossamer.lab.plan.by_steps import ShortPlan, question_by_steps
 from gossamer.lab.plan.links import site_rates
 from gossamer.lab.plan.measured import (
@@ -28,13 +30,10 @@ from gossamer.lab.plan.measured import (
 )
 from gossamer.lab.plan.model import PARAMETERS_MIN
 from gossamer.lab.plan.question import Question
-from gossamer.launch.ssh import keys, trial
-from gossamer.launch.ssh.connection import login
+from gossamer.launch.ssh import trial
 from gossamer.launch.ssh.connection.node import Node
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.starting.start import Start
-from gossamer.notices import details_to
 from gossamer.runtime.measure.trial import Trial
 
 _OF_FIRST_HOST = ("coordinator", "listen")
@@ -51,7 +50,7 @@ def answer_by_trial(
     """
     record = _checked_record(values, options, program)
     print_note(f"connecting to {', '.join(record.hosts_with_files)}")
-    with redirect_stdout(sys.stderr), _supplied(record, options) as nodes:
+    with redirect_stdout(sys.stderr), trial.supplied(record, options) as nodes:
         print_note("measuring the links, host after host; slow ones can take minutes")
         first_host = trial.measure_links(nodes)
         print_note("measuring the program's first steps, which are then discarded")
@@ -92,30 +91,6 @@ def _checked_record(
     example = {"parameters": PARAMETERS_MIN, "network": "1Gbit/s", **values}
     question_by_steps(example, steps=1, step_s=1, hosts=["a", "b"], gpus=1)
     return record
-
-
-@contextmanager
-def _supplied(record: HostsRecord, options: dict[str, Any]) -> Iterator[list[Node]]:
-    """Yield the nodes of a new run, as `launch` has them before their start; then remove it."""
-
-    def remove() -> None:
-        if record.remote:
-            trial.discard(record)
-        keys.remove(folder)
-
-    try:
-        with ExitStack() as stack:
-            stack.enter_context(details_to(Path(os.devnull)))
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()), "plan")
-            stack.callback(remove)
-            start = Start({**options, "out": folder}, list(options.get("changes", ())))
-            stack.enter_context(closing(start))
-            with login.asking_about_keys(record.hosts_with_files):
-                nodes = start.begin(record).nodes
-            trial.discard_with_logins(nodes)
-            yield nodes
-    except KeyboardInterrupt:
-        raise Interrupted("the measurement has ended; the hosts keep what was installed") from None
 
 
 def launch_command(

@@ -10,14 +10,14 @@ import typer
 
 from gossamer.cli.options import print_json
 from gossamer.cli.plan.answer import fewer_sites_line
-from gossamer.core.checks import prefixed
-from gossamer.core.limits import PLANNED_SITES_MAX
-from gossamer.core.ranges import format_durations, format_factors
+from gossamer.core.checks import PLANNED_SITES_MAX, prefixed
 from gossamer.core.shell import printable
 from gossamer.core.units import (
     format_bytes,
     format_count,
     format_duration,
+    format_durations,
+    format_factors,
     parse_count,
     parse_duration,
     units_needed,

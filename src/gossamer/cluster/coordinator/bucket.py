@@ -25,9 +25,9 @@ from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.state_copies import copies_folder
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import STATE
-from gossamer.core.files import write_atomically
-from gossamer.core.run_files import ROUND_PREFIX, WORKER_PREFIX, round_of
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.checkpoint_folders import STATE
+from gossamer.core.files.run_files import ROUND_PREFIX, WORKER_PREFIX, round_of
 from gossamer.errors import CheckpointError, ConfigError, NotOwner, RunFailed
 from gossamer.notices import notify
 from gossamer.runtime.membership.lineage import Labels

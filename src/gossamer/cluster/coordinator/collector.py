@@ -31,8 +31,8 @@ from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
 from gossamer.cluster.storage.model_files import FileRequest
 from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import Selection, Which
-from gossamer.core.checkpoint_folders import remove, written_atomically
-from gossamer.core.run_files import (
+from gossamer.core.files.checkpoint_folders import remove, written_atomically
+from gossamer.core.files.run_files import (
     BEST,
     DELIVERED,
     DELIVERED_RECIPE,

@@ -8,8 +8,13 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from gossamer.core.ranges import Range, format_durations, format_factors, format_span
-from gossamer.core.units import format_duration
+from gossamer.core.units import (
+    Range,
+    format_duration,
+    format_durations,
+    format_factors,
+    format_span,
+)
 from gossamer.decoupled.merging.sizes import fitting_size
 from gossamer.methods.base import Method
 from gossamer.notices import notify

@@ -21,9 +21,8 @@ from typing import Any
 
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.fold import RunFold
-from gossamer.core.files import to_json
-from gossamer.core.metrics import METRICS
-from gossamer.core.thinning import thinned
+from gossamer.core.files.atomic import to_json
+from gossamer.core.metrics import METRICS, thinned
 from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
 from gossamer.notices import NoticeRecord

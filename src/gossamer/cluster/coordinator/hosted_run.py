@@ -46,8 +46,8 @@ from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.owner import Claim
-from gossamer.core.files import is_launched_folder
-from gossamer.core.urls import without_secrets
+from gossamer.core.files.atomic import is_launched_folder
+from gossamer.core.redaction import without_secrets
 from gossamer.errors import CheckpointError, ConfigError, NoState
 from gossamer.notices import Channel, NoticeRecord
 from gossamer.runtime.guard.alarms import GUARD_EVENTS

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
-from gossamer.core.files import to_json
+from gossamer.core.files.atomic import to_json
 from gossamer.core.metrics import site_metrics
 from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import (

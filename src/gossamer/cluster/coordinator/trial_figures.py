@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from gossamer.cluster.coordinator.forecasts import Outlook, why_incomparable
-from gossamer.core.files import write_atomically
+from gossamer.core.files.atomic import write_atomically
 from gossamer.runtime.measure.alone import TimeAlone, time_alone
 from gossamer.runtime.measure.costs import RunCosts
 from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial

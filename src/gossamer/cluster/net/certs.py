@@ -31,10 +31,10 @@ from gossamer.cluster.net.expiry import AUTHORITY, ENDS_SOON
 from gossamer.cluster.net.local_users import can_tell_users
 from gossamer.cluster.net.revocations import edition_in, host_name, read_editions, write_editions
 from gossamer.cluster.outcome import is_supervised
-from gossamer.core.files import write_atomically
-from gossamer.core.limits import CERTIFICATES_MAX, SYNCERS_MAX, check_limit
+from gossamer.core.checks import CERTIFICATES_MAX, SYNCERS_MAX, check_limit
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.text_files import read_text
 from gossamer.core.shell import gossamer_command
-from gossamer.core.text_files import read_text
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 

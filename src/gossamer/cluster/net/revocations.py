@@ -14,8 +14,8 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict
 
-from gossamer.core.files import write_atomically
-from gossamer.core.text_files import read_text
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.text_files import read_text
 from gossamer.errors import ConfigError
 from gossamer.runtime.membership.protocol import Counter, Short
 

@@ -38,7 +38,7 @@ from gossamer.cluster.relay.server import RelayService
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.core.limits import PROBED_SITES_MAX
+from gossamer.core.checks import PROBED_SITES_MAX
 from gossamer.errors import CommError, ConfigError, RunFailed
 
 WORKERS_MAX = PROBED_SITES_MAX

@@ -65,9 +65,9 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
 from gossamer.comm.transfers import Observer
-from gossamer.core.cores import use_share_of_cores
-from gossamer.core.gc_tuning import light_collector
-from gossamer.core.run_files import folders_here, worker_folder
+from gossamer.core.files.run_files import folders_here, worker_folder
+from gossamer.core.process.cores import use_share_of_cores
+from gossamer.core.process.gc_tuning import light_collector
 from gossamer.errors import (
     ConfigError,
     DiskFull,

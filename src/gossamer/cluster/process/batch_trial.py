@@ -25,7 +25,7 @@ from gossamer.cluster.process.core_use import unhindered_clock
 from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.cluster.process.scratch import PLAIN_VALUES, NoTrial, WriteGuard, scratch_state
 from gossamer.core.private import get_private
-from gossamer.core.streams import finish_queued, mark_time, seconds_between
+from gossamer.core.tensors.streams import finish_queued, mark_time, seconds_between
 from gossamer.training.batches import each_leaf, each_tensor, mapped
 
 _MEMORY_MARGIN = 1.5  # for the backward pass's own tensors, and for fragmentation

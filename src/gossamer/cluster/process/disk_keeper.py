@@ -29,7 +29,7 @@ from gossamer.cluster.storage.checkpoint import (
 from gossamer.cluster.storage.disk_room import DiskRoom
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.update_files import UpdateFiles
-from gossamer.core.run_files import UPDATE_LOG
+from gossamer.core.files.run_files import UPDATE_LOG
 from gossamer.core.units import format_bytes
 from gossamer.errors import CheckpointError, DiskFull, GossamerError
 from gossamer.notices import notify

@@ -46,8 +46,8 @@ from gossamer.cluster.storage.results import (
 )
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
-from gossamer.core.checkpoint_folders import remove
-from gossamer.core.run_files import (
+from gossamer.core.files.checkpoint_folders import remove
+from gossamer.core.files.run_files import (
     CHANGED_BY_HOOKS,
     FINAL,
     PROGRAM_MODEL,

@@ -18,7 +18,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StepEngine
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.core.metrics import NAMES_MAX, is_name
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.events import HeldOut
 from gossamer.notices import notify
 from gossamer.runtime.measure.pooled import Sums

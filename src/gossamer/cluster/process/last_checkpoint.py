@@ -16,7 +16,7 @@ from pathlib import Path
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.disk_room import DiskRoom
 from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.core.host_memory import return_unused_memory
+from gossamer.core.tensors.host_memory import return_unused_memory
 from gossamer.errors import GossamerError
 from gossamer.notices import notify
 from gossamer.training.sharding import ShardedTensor

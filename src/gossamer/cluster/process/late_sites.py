@@ -29,9 +29,9 @@ from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import kept_from, set_progress
 from gossamer.comm.tasks import in_background
-from gossamer.core.checkpoint_folders import STATE
-from gossamer.core.run_files import FINAL, SUMMARY, round_name, worker_name
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.checkpoint_folders import STATE
+from gossamer.core.files.run_files import FINAL, SUMMARY, round_name, worker_name
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.core.units import format_bytes
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.messages import (

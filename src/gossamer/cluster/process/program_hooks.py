@@ -13,7 +13,7 @@ from gossamer.notices import Channel
 from gossamer.runtime.membership.protocol import UsedRate
 from gossamer.runtime.transfer.best_model import BestHistory
 from gossamer.runtime.transfer.held_zeros import Masks
-from gossamer.training.step_watcher import WholeStep
+from gossamer.training.step_hooks import WholeStep
 
 
 class ProgramHooks(NamedTuple):

@@ -21,7 +21,7 @@ from gossamer.cluster.storage.checkpoint import Checkpoints, WorkerCheckpoints
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.user_state import has_objects
-from gossamer.core.checkpoint_folders import newest_whole
+from gossamer.core.files.checkpoint_folders import newest_whole
 from gossamer.notices import notify
 from gossamer.runtime.host_budget import CANDIDATES_MAX
 from gossamer.runtime.membership.lineage import Retention, last_generation, series_of

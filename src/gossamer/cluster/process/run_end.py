@@ -11,7 +11,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.delivery import LateDelivery, ModelDelivery, report_undelivered
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import read_summary, write_summary
-from gossamer.core.run_files import MODEL, worker_name
+from gossamer.core.files.run_files import MODEL, worker_name
 from gossamer.errors import RunFailed, TooLate
 from gossamer.runtime.membership.protocol import Peer, Role, View
 

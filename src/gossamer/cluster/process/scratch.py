@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from gossamer.core.tensors import changed_arguments
+from gossamer.core.tensors.values import changed_arguments
 
 _COPIED_BYTES_MAX = 16 << 20  # of an attribute that is no buffer; a table may fill the memory
 PLAIN_VALUES = (Tensor, bool, int, float, str, type(None))

@@ -18,7 +18,7 @@ from pathlib import Path
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.core.signals import GRACE_VARIABLE, grace_period_s
+from gossamer.core.process.signals import GRACE_VARIABLE, grace_period_s
 from gossamer.core.units import format_duration
 from gossamer.decoupled.messages import Stopping, send
 from gossamer.notices import Channel, notify

@@ -26,8 +26,8 @@ from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
-from gossamer.core.checkpoint_folders import Damaged, remove
-from gossamer.core.run_files import EMA_STEPS, round_name, worker_name
+from gossamer.core.files.checkpoint_folders import Damaged, remove
+from gossamer.core.files.run_files import EMA_STEPS, round_name, worker_name
 from gossamer.errors import ConfigError, OutOfSync, PeerLost
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext

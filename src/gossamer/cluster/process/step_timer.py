@@ -26,12 +26,16 @@ from gossamer.cluster.process.batch_trial import (
 )
 from gossamer.cluster.process.core_use import unhindered_clock
 from gossamer.cluster.process.scratch import NoTrial
-from gossamer.core.step_hooks import AFTER_STEP, BEFORE_STEP
-from gossamer.core.streams import finish_queued, mark_time, seconds_between
+from gossamer.core.tensors.streams import finish_queued, mark_time, seconds_between
 from gossamer.runtime.memory import free_bytes
-from gossamer.training.closures import with_wrapped_closure
 from gossamer.training.engine import Engine
-from gossamer.training.step_watcher import StepWatcher, WholeStep
+from gossamer.training.step_hooks import (
+    AFTER_STEP,
+    BEFORE_STEP,
+    StepWatcher,
+    WholeStep,
+    with_wrapped_closure,
+)
 
 WARM_UP_STEPS = 3
 TIMED_STEPS = 5

@@ -55,11 +55,11 @@ from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.tasks import in_background, uninterrupted
-from gossamer.core.cgroups import usable_cores
-from gossamer.core.checkpoint_folders import Damaged
-from gossamer.core.cores import granted_cores, use_share_of_cores
-from gossamer.core.run_files import syncer_folder
-from gossamer.core.signals import grace_period_s
+from gossamer.core.files.checkpoint_folders import Damaged
+from gossamer.core.files.run_files import syncer_folder
+from gossamer.core.process.cgroups import usable_cores
+from gossamer.core.process.cores import granted_cores, use_share_of_cores
+from gossamer.core.process.signals import grace_period_s
 from gossamer.decoupled.messages import Metadata, RoundPassed, Stopping, read, read_all
 from gossamer.decoupled.storage.pending_weights import PendingWeights
 from gossamer.decoupled.storage.share import SyncerShare

@@ -4,7 +4,7 @@
 tracks the process's progress for the coordinator.
 
 Gossamer's own copying, arithmetic, saving and loading have no time limit. Each PyTorch call and
-each block of a file in such work is a heartbeat (`gossamer.core.heartbeat`) and counts as
+each block of a file in such work is a heartbeat (`gossamer.core.process.heartbeat`) and counts as
 progress, so large tensors are handled in pieces. A process warns of work that has stalled for one
 failure timeout (`network.deadline`); the coordinator evicts it after 600 s without a heartbeat.
 """
@@ -31,10 +31,10 @@ from gossamer.cluster.job import GradientEngine, PartsEngine, Queued, StepEngine
 from gossamer.cluster.process.core_use import CoreUse
 from gossamer.cluster.process.step_timer import recipe_step_timer
 from gossamer.comm.ledger import Ledger
-from gossamer.core.cores import timing_parts
-from gossamer.core.heartbeat import beat, listening
-from gossamer.core.host_memory import return_unused_memory
-from gossamer.core.streams import used_here
+from gossamer.core.process.cores import timing_parts
+from gossamer.core.process.heartbeat import beat, listening
+from gossamer.core.tensors.host_memory import return_unused_memory
+from gossamer.core.tensors.streams import used_here
 from gossamer.errors import ConfigError
 from gossamer.events import ProcessTotals
 from gossamer.runtime.membership.protocol import Age, ArithmeticTime, Busy, Effort

@@ -68,8 +68,8 @@ from gossamer.cluster.storage.home import Home
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.comm.tasks import in_background
+from gossamer.core.files.run_files import worker_name
 from gossamer.core.fingerprint import changes_line
-from gossamer.core.run_files import worker_name
 from gossamer.decoupled.messages import RoundPassed
 from gossamer.errors import CheckpointError, Interrupted, OutOfSync, TooLate
 from gossamer.events import Boundary, Joined, SettingsChanged

@@ -9,9 +9,9 @@ import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from gossamer.core.checkpoint_folders import check_version
-from gossamer.core.files import write_atomically
-from gossamer.core.run_files import FINAL, SUMMARY, SYNCER_GLOB, UNREVISED_MODEL, WORKER_GLOB
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.checkpoint_folders import check_version
+from gossamer.core.files.run_files import FINAL, SUMMARY, SYNCER_GLOB, UNREVISED_MODEL, WORKER_GLOB
 from gossamer.errors import CheckpointError
 from gossamer.runtime.membership.lineage import last_generation
 from gossamer.runtime.membership.protocol import Rollback

@@ -23,8 +23,8 @@ from gossamer.cluster.storage.selection import (
     read_label,
     worker_folders_of,
 )
-from gossamer.core.checkpoint_folders import written_atomically
-from gossamer.core.run_files import BEST
+from gossamer.core.files.checkpoint_folders import written_atomically
+from gossamer.core.files.run_files import BEST
 from gossamer.errors import GossamerError
 from gossamer.runtime.membership.protocol import BestRound
 

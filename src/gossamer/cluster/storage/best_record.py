@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from gossamer.core.checkpoint_folders import check_version, partial_of
-from gossamer.core.run_files import BEST_RECORD, WORKER_GLOB
+from gossamer.core.files.checkpoint_folders import check_version, partial_of
+from gossamer.core.files.run_files import BEST_RECORD, WORKER_GLOB
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import BestRound, BestVerdict, Message

@@ -13,8 +13,8 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.cluster.storage.tensor_file import file_checksum
-from gossamer.core.checkpoint_folders import Damaged, check_file, file_checksums
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.checkpoint_folders import Damaged, check_file, file_checksums
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.training.sharding.crc import crc32
 
 TENSOR_CHECKSUMS = "tensor_checksums"  # in `state.json`: by file, and by the tensor's name

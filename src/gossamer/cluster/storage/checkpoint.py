@@ -13,7 +13,7 @@ A syncer of a large model has a file for each fragment. It writes those that wer
 the others over by hard links; its two checkpoints share no file. One of several syncers that divide
 the fragments saves only its own, and takes only those from a checkpoint of the whole model.
 
-`state.json` has a checksum of each file and of itself (`core.checkpoint_folders`). A small
+`state.json` has a checksum of each file and of itself (`core.files.checkpoint_folders`). A small
 checkpoint is verified before it is offered. A large one also has a checksum of each tensor, and
 only what is loaded is verified (`checked_tensors`). One that turns out to be damaged is left out
 from then on. A large one stores no copies of the parameters, such as DiLoCo's anchor.
@@ -59,7 +59,7 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.core.checkpoint_folders import (
+from gossamer.core.files.checkpoint_folders import (
     Damaged,
     FolderLock,
     check_file,
@@ -73,9 +73,9 @@ from gossamer.core.checkpoint_folders import (
     sweep,
     written_atomically,
 )
-from gossamer.core.profiling import profiled
-from gossamer.core.run_files import ROUND_PREFIX
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.run_files import ROUND_PREFIX
+from gossamer.core.files.stored_tensors import StoredTensors
+from gossamer.core.tensors.profiling import profiled
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.decoupled.updates.downlink import KEPT_ERROR
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from gossamer.core.run_files import NEEDS, PROGRAM_MODEL, RESERVED, folders_here
+from gossamer.core.files.run_files import NEEDS, PROGRAM_MODEL, RESERVED, folders_here
 from gossamer.errors import ConfigError
 from gossamer.runtime.host_budget import Budget, Needs, budget_line, fit, refusal, total
 from gossamer.runtime.memory import free_host_bytes

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.comm.transfers import announced_by_thread
-from gossamer.core.heartbeat import beat
+from gossamer.core.process.heartbeat import beat
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 

@@ -10,9 +10,9 @@ from gossamer.cluster.changes import PER_SITE
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.storage.tape import TAPE
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.metrics_file import METRICS
-from gossamer.core.run_files import SYNCER_GLOB, WORKER_GLOB
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.metrics_file import METRICS
+from gossamer.core.files.run_files import SYNCER_GLOB, WORKER_GLOB
 from gossamer.stored.settings import open_configuration
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.urls import COPIED_TO, HIDDEN, split_query, without_secrets
+from gossamer.core.redaction import COPIED_TO, HIDDEN, split_query, without_secrets
 
 
 class Home(NamedTuple):

@@ -12,12 +12,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.core.forks import private
-from gossamer.core.heartbeat import beat
-from gossamer.core.host_memory import return_unused_memory
-from gossamer.core.profiling import profiled
-from gossamer.core.streams import finish_queued, new_stream, on_stream
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.host_memory import private, return_unused_memory
+from gossamer.core.tensors.profiling import profiled
+from gossamer.core.tensors.streams import finish_queued, new_stream, on_stream
+from gossamer.core.tensors.values import as_one_call
 from gossamer.runtime.host_budget import copies_fit
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.training.devices import copy_across, spare_bytes

@@ -7,7 +7,7 @@ from typing import Any
 
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
-from gossamer.core.metrics_file import MetricsFile
+from gossamer.core.files.metrics_file import MetricsFile
 from gossamer.errors import CheckpointError, UnknownVersion
 from gossamer.events import ENDINGS, INCIDENTS, NOTICES
 from gossamer.notices import notify

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, StringConstraints, ValidationError
 
-from gossamer.core.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
+from gossamer.core.files.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
 from gossamer.printing import tensors_named
 
 RECORD = "loading.json"

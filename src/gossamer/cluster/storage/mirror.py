@@ -30,8 +30,14 @@ from gossamer.cluster.storage.selection import (
     select_models,
 )
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import STATE, complete, read_sealed, remove, seal
-from gossamer.core.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, folders_here, worker_name
+from gossamer.core.files.checkpoint_folders import STATE, complete, read_sealed, remove, seal
+from gossamer.core.files.run_files import (
+    PROGRAM_MODEL,
+    TEMPLATE,
+    WORKER_GLOB,
+    folders_here,
+    worker_name,
+)
 from gossamer.core.units import format_bytes
 from gossamer.errors import CheckpointError
 from gossamer.notices import channel_initializer, notify

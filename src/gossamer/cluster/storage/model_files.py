@@ -18,8 +18,8 @@ from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.checkpoint import EVALUATES_ANCHOR, SHARED_MODEL, WorkerCheckpoints
 from gossamer.comm.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
-from gossamer.core.checkpoint_folders import STATE, complete
-from gossamer.core.run_files import BEST_RECORD, ROUND_PREFIX, TEMPLATE
+from gossamer.core.files.checkpoint_folders import STATE, complete
+from gossamer.core.files.run_files import BEST_RECORD, ROUND_PREFIX, TEMPLATE
 from gossamer.runtime.membership.protocol import Counter, Index, Message, Short
 
 BLOCK_BYTES = 1 << 19

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from gossamer.cluster.storage.pretrained import saved_places
 from gossamer.cluster.storage.value_samples import has_values
-from gossamer.core.heartbeat import beat
-from gossamer.core.stored_tensors import StoredTensors
-from gossamer.core.tensors import as_one_call
+from gossamer.core.files.stored_tensors import StoredTensors
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import CheckpointError
 from gossamer.training.replica import Replica
 

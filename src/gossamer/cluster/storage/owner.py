@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import check_version
+from gossamer.core.files.checkpoint_folders import check_version
 from gossamer.errors import CheckpointError, CoordinatorReplaced, NotOwner
 
 SCHEMA_VERSION = 1

@@ -15,8 +15,8 @@ import torch
 from gossamer.cluster.storage.loading import OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import tensor_files
 from gossamer.cluster.storage.tensor_file import write_tensors
-from gossamer.core.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError
 
 _HAS_WEIGHTS = re.compile(r"\.(safetensors|bin|pth?)\b")

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gossamer.cluster.storage.value_samples import has_values, split_into
 from gossamer.comm.checks import checksum
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.training.sharding import gathered
 
 

@@ -2,7 +2,7 @@
 
 Checkpoints and results are copied in the background, `state.json` last. A process whose folder has
 no checkpoint, or only older ones, fetches the newest complete one before it joins. Only `url_store`
-calls `fsspec`; `core.urls` hides the secrets of a URL.
+calls `fsspec`; `core.redaction` hides the secrets of a URL.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from gossamer.cluster.storage.downloads import WARN_EVERY_S, Downloads
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import (
+from gossamer.core.files.checkpoint_folders import (
     STATE,
     appear,
     check_version,
@@ -34,8 +34,8 @@ from gossamer.core.checkpoint_folders import (
     remove,
     seal,
 )
-from gossamer.core.metrics_file import METRICS
-from gossamer.core.run_files import BEST_RECORD, SUMMARY, TRAINER_BEST
+from gossamer.core.files.metrics_file import METRICS
+from gossamer.core.files.run_files import BEST_RECORD, SUMMARY, TRAINER_BEST
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import channel_initializer, notify
 from gossamer.runtime.membership.checkpoint_plan import UPLOAD_SHARE

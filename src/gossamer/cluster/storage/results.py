@@ -15,10 +15,10 @@ from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.tensor_file import read_into, write_tensors
 from gossamer.comm.mixing.anchored_average import ANCHOR, Anchored
 from gossamer.comm.state import kept_from, kept_of, tensors_by_name
-from gossamer.core.checkpoint_folders import remove
-from gossamer.core.files import to_json, write_atomically
-from gossamer.core.run_files import FINAL, PROGRAM_MODEL, REVISED, SUMMARY, UNREVISED_MODEL
-from gossamer.core.stored_tensors import StoredTensors, read_values
+from gossamer.core.files.atomic import to_json, write_atomically
+from gossamer.core.files.checkpoint_folders import remove
+from gossamer.core.files.run_files import FINAL, PROGRAM_MODEL, REVISED, SUMMARY, UNREVISED_MODEL
+from gossamer.core.files.stored_tensors import StoredTensors, read_values
 from gossamer.errors import CheckpointError
 from gossamer.runtime.membership.lineage import last_generation
 from gossamer.runtime.membership.protocol import Rollback

@@ -16,9 +16,9 @@ from gossamer.cluster.storage.pretrained import complete_in_place
 from gossamer.cluster.storage.results import read_summary, unrevised_in, write_summary
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.core.checkpoint_folders import appear, written_atomically
-from gossamer.core.files import link_or_copy
-from gossamer.core.run_files import (
+from gossamer.core.files.atomic import link_or_copy
+from gossamer.core.files.checkpoint_folders import appear, written_atomically
+from gossamer.core.files.run_files import (
     PROGRAM_MODEL,
     REVISED,
     REVISED_ELSEWHERE,

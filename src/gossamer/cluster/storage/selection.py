@@ -23,8 +23,8 @@ from gossamer.cluster.storage.best_record import best_in
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, WorkerCheckpoints
 from gossamer.cluster.storage.results import read_summary
 from gossamer.comm.mixing.data_weights import shares_among
-from gossamer.core.checkpoint_folders import STATE, check_versions, complete, read_sealed
-from gossamer.core.run_files import (
+from gossamer.core.files.checkpoint_folders import STATE, check_versions, complete, read_sealed
+from gossamer.core.files.run_files import (
     DELIVERED,
     FINAL,
     PROGRAM_MODEL,

@@ -17,9 +17,8 @@ from typing import IO, NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.core.pieces import PIECE_BYTES
-from gossamer.core.stored_tensors import identity_of, read_values
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.files.stored_tensors import identity_of, read_values
+from gossamer.core.tensors.values import PIECE_BYTES, raw_bytes
 from gossamer.notices import notify
 from gossamer.training.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.training.sharding.crc import PartialCrc, own_pieces

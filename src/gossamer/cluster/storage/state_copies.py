@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gossamer.core.files import write_atomically
+from gossamer.core.files.atomic import write_atomically
 from gossamer.notices import notify_once
 from gossamer.runtime.membership.lineage import is_abandoned
 from gossamer.runtime.membership.protocol import CheckpointPlan, Rollback, View

@@ -2,7 +2,8 @@
 
 The bytes are a safetensors file. Its tensor "tree" is JSON, in which each value that JSON has no
 type for is `{kind: content}`; tensors, arrays and bytes are named by their paths. Unlike
-`training.plain_values` this keeps a list in one piece: a loader's may have millions of numbers.
+`training.optimizers.plain_values` this keeps a list in one piece: a loader's may have millions of
+numbers.
 """
 
 import json
@@ -15,7 +16,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from gossamer.core.stored_tensors import DTYPE_NAMES
+from gossamer.core.files.stored_tensors import DTYPE_NAMES
 
 Convert = Callable[[str, Tensor], Tensor]
 """Returns the tensor to use in place of the one at a path."""

@@ -11,7 +11,7 @@ and after a rollback the syncer takes the newer weights from the learners' check
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from gossamer.cluster.storage.checkpoint import Checkpoints, SyncerCheckpoints
-from gossamer.core.run_files import ROUND_PREFIX
+from gossamer.core.files.run_files import ROUND_PREFIX
 from gossamer.runtime.membership.lineage import last_generation
 from gossamer.runtime.membership.protocol import Rollback
 from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT

@@ -37,7 +37,7 @@ from typing import Any
 
 from gossamer.cluster.storage.turns import Request, Turns
 from gossamer.comm.tags import Tag
-from gossamer.core.run_files import TAPE as TAPE  # noqa: PLC0414
+from gossamer.core.files.run_files import TAPE as TAPE  # noqa: PLC0414
 from gossamer.decoupled.letters import Letter
 from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersion, kind_of
 from gossamer.notices import notify

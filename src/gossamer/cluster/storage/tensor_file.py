@@ -25,11 +25,10 @@ from gossamer.cluster.storage.sharded_files import (
     sync_unless_removed,
     write_shards,
 )
-from gossamer.core.finalizer_thread import FinalizerThread
-from gossamer.core.heartbeat import beat
-from gossamer.core.pieces import host_pieces
-from gossamer.core.stored_tensors import DTYPE_NAMES, StoredTensors
-from gossamer.core.tensors import as_one_call, raw_bytes
+from gossamer.core.files.stored_tensors import DTYPE_NAMES, StoredTensors
+from gossamer.core.process.finalizer_thread import FinalizerThread
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.values import as_one_call, host_pieces, raw_bytes
 from gossamer.errors import RunFailed
 from gossamer.training.sharding import (
     LocalShard,

@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gossamer.core.run_files import UPDATE_LOG
+from gossamer.core.files.run_files import UPDATE_LOG
 from gossamer.decoupled.storage.log_index import LogEntry
 from gossamer.decoupled.storage.update_log import KEPT_COPIES, UpdateLog
 from gossamer.notices import notify_once

@@ -10,9 +10,9 @@ from copy import copy
 from pathlib import Path
 from typing import Any
 
-from gossamer.core.checkpoint_folders import STATE
+from gossamer.core.files.checkpoint_folders import STATE
+from gossamer.core.redaction import scrubbed, split_query, without_secrets
 from gossamer.core.shell import install_command
-from gossamer.core.urls import scrubbed, split_query, without_secrets
 from gossamer.errors import ConfigError
 
 _S3 = ("s3", "s3a")

@@ -7,7 +7,7 @@ from pathlib import Path
 import safetensors.torch
 from torch import Tensor
 
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import STATE_COPY_BYTES
 

@@ -30,7 +30,7 @@ from gossamer.cluster.transport.wire import (
     new_payload,
     pack_trailer,
 )
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.tensors.values import raw_bytes
 
 _LEAST_CHUNK_BYTES = 1 << 14  # a record of TLS, which is only read as a whole too
 _CHUNKS_PER_REPLY = 2  # as the receiver sees progress in whole chunks only

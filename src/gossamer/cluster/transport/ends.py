@@ -17,7 +17,7 @@ from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.pool import Uplink
 from gossamer.cluster.transport.port import PortServer
 from gossamer.cluster.transport.pusher import Pusher
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.tensors.values import raw_bytes
 from gossamer.errors import ConfigError
 
 LOOPBACK = "127.0.0.1"

@@ -26,10 +26,10 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.pusher import cuts_of
 from gossamer.cluster.transport.wire import Refused
-from gossamer.core.host_memory import returned_memory
+from gossamer.core.tensors.host_memory import returned_memory
 from gossamer.errors import ConfigError
 from gossamer.training.sharding import LocalShard, Placement, ShardGroup, on_ranks
-from gossamer.training.sharding.side_channel import OnNotice, SideChannel
+from gossamer.training.sharding.channels import OnNotice, SideChannel
 
 # The kinds of notices.
 PUSHED = "pushed"

@@ -31,7 +31,7 @@ from torch import Tensor
 
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, CONTROL_BYTES_MAX, PAYLOAD, Traffic
-from gossamer.core.host_memory import returned_memory
+from gossamer.core.tensors.host_memory import returned_memory
 from gossamer.errors import LinkFailed
 from gossamer.printing import printable
 

@@ -27,10 +27,10 @@ from gossamer.comm.codec.base import (
     largest_of,
 )
 from gossamer.comm.codec.kernels import BLOCK_MAX, Kernels, Sections, kernels_for
-from gossamer.core.heartbeat import beat
-from gossamer.core.host_memory import returned_memory
-from gossamer.core.streams import read_back
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.host_memory import returned_memory
+from gossamer.core.tensors.streams import read_back
+from gossamer.core.tensors.values import as_one_call
 from gossamer.training.layout import DEVICE_BLOCK_VALUES
 
 # Values: enough to hide the cost of a call, and less than 1 MiB, for the L2 cache and for malloc.

@@ -34,8 +34,8 @@ from torch import Tensor
 
 from gossamer.comm.codec.base import as_bytes, from_bytes
 from gossamer.comm.codec.sparse import kth_largest
-from gossamer.core.heartbeat import beat
-from gossamer.core.tensors import is_finite, norm_of
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.values import is_finite, norm_of
 from gossamer.errors import EncodingError
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.sharding import gathered

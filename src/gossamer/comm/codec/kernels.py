@@ -6,13 +6,21 @@ kernels train together. Numba takes a second to load, and more to compile for th
 only a process with a large model imports it.
 
 This module checks all sizes before it passes addresses to `gossamer.comm.codec.loops`.
+
+One user's processes on a machine compile `in_turn`, so that the first does the work for all.
 """
 
+import fcntl
 import math
+import os
+import tempfile
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import chain
+from pathlib import Path
+from threading import Event
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,12 +28,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossamer.core.cores import on_threads, thread_shares
-from gossamer.core.heartbeat import beat
-from gossamer.core.host_turns import in_turn
-from gossamer.core.profiling import profiled
+from gossamer.core.process.cores import on_threads, thread_shares
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.profiling import profiled
 from gossamer.errors import check
 
+_POLL_S = 0.05
 LARGE_VALUES = 1 << 23
 """The size of a model from which kernels save more time than Numba takes to load."""
 
@@ -42,6 +50,32 @@ Runs = Sequence[Tensor]
 
 _loading = threading.Lock()
 _has_large_model = False
+
+
+@contextmanager
+def in_turn(name: str, patience_s: float) -> Iterator[None]:
+    """Run a block when no other process is in one of this name.
+
+    A turn only saves work. So the block also runs after `patience_s`, and where there is no lock.
+    """
+    with ExitStack() as stack:
+        with suppress(OSError):
+            path = Path(tempfile.gettempdir(), f"gossamer-{name}-{os.getuid()}.lock")
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            stack.callback(os.close, descriptor)
+            for _ in range(round(patience_s / _POLL_S)):
+                if _try_lock(descriptor):
+                    break
+                Event().wait(_POLL_S)
+        yield
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)  # which a fork does not inherit
+    except BlockingIOError, PermissionError:
+        return False
+    return True
 
 
 class Sections(NamedTuple):

@@ -21,7 +21,7 @@ from torch import Tensor
 from gossamer.comm.codec.masks import EVERYTHING, NOTHING, SMALLEST, Flags, Indices, Mask
 from gossamer.comm.codec.partial import TileCodec
 from gossamer.comm.codec.tile_values import Bases
-from gossamer.core.streams import read_back
+from gossamer.core.tensors.streams import read_back
 
 Matrix = NDArray[np.float32]
 

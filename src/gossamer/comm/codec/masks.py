@@ -26,7 +26,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossamer.core.streams import queue_copy
+from gossamer.core.tensors.streams import queue_copy
 from gossamer.errors import EncodingError
 
 Flags = NDArray[np.bool_]

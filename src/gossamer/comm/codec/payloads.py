@@ -7,7 +7,7 @@ from gossamer.comm.codec.kernels import Kernels, Runs, kernels_for
 from gossamer.comm.codec.registry import codec_of
 from gossamer.comm.codec.sharded import decode_sharded, encode_sharded
 from gossamer.comm.codec.sparse import TopKCodec
-from gossamer.core.profiling import profiled
+from gossamer.core.tensors.profiling import profiled
 from gossamer.training.devices import queue_upload
 from gossamer.training.sharding import ShardedTensor, gathered
 

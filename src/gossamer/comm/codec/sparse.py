@@ -15,7 +15,7 @@ from gossamer.comm.codec.base import (
     from_bytes,
     largest_of,
 )
-from gossamer.core.tensors import as_one_call
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import EncodingError
 from gossamer.training.layout import blocks_of
 

@@ -20,7 +20,7 @@ from gossamer.comm.codec.masks import NOTHING, Mask
 from gossamer.comm.codec.partial import TileCodec
 from gossamer.comm.codec.slices import decode_slices, encode_slices
 from gossamer.comm.codec.tiles import rows_around
-from gossamer.core.streams import queue_copy
+from gossamer.core.tensors.streams import queue_copy
 
 Bases = Callable[[int], Tensor]
 """Returns a tile's global weights before the merge, by its place in the batch; masks need them."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from statistics import median_low
 
-from gossamer.core.cores import THREADS_MAX
+from gossamer.core.process.cores import THREADS_MAX
 
 FRAGMENT_S = 0.006
 """The loop's time for each fragment: two hand-offs, and messages that hold the interpreter."""

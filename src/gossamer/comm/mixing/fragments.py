@@ -12,9 +12,8 @@ from functools import lru_cache
 from typing import Literal
 
 from gossamer.errors import ConfigError
-from gossamer.training.blocks import blocks_of
-from gossamer.training.decoder import decoder_of
 from gossamer.training.layout import ParameterLayout, Slot, merge
+from gossamer.training.model.parts import blocks_of, decoder_of
 
 Scheme = Literal["balanced", "layer", "strided"]
 

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 from torch import Tensor
 
-from gossamer.core.heartbeat import beat
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import ConfigError
 from gossamer.training.layout import BLOCK_VALUES, blocks_of, converted, new_like, temporary
 from gossamer.training.sharding import elementwise

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from gossamer.errors import ConfigError
-from gossamer.training.decoder import decoder_of
 from gossamer.training.layout import ParameterLayout, Slot, merge
+from gossamer.training.model.parts import decoder_of
 
 # The subset of the paper: embedding, head and the first two layers, 43 % of its 1.5B model.
 PAPER_SUBSET = ["embedding", "head", "layers.0", "layers.1"]

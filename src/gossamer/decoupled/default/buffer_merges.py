@@ -16,7 +16,7 @@ from torch import Tensor
 from gossamer.comm.checks import checksum
 from gossamer.comm.mixing.merge import weighted_average
 from gossamer.comm.traffic import CONTROL_BYTES_MAX
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import (

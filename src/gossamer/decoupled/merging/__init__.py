@@ -20,8 +20,9 @@ each matrix low-rank factors, and rounds one slice of what they miss.
 - `last_merge`: the rules of a site's last merge, and of the first after an outage.
 
 Each constant stands beside its formula. A site's learning rate is in
-`gossamer.training.step_factor`, and C's bytes are in `gossamer.comm.codec`. The whole algorithm is
-in docs/explanation/default-method.md, and as a plain loop in examples/default_method.py.
+`gossamer.training.scaling.step_factor`, and C's bytes are in `gossamer.comm.codec`. The whole
+algorithm is in docs/explanation/default-method.md, and as a plain loop in
+examples/default_method.py.
 
 Nothing here sends, waits, reads a clock or knows of ranks; `gossamer.decoupled` does.
 """

@@ -19,8 +19,8 @@ from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
-from gossamer.core.profiling import profiled
-from gossamer.core.tensors import as_one_call
+from gossamer.core.tensors.profiling import profiled
+from gossamer.core.tensors.values import as_one_call
 from gossamer.outer.fused import fused_add_
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.outer.rule import MOMENTUM_MAX, OuterValues, outer_rule, rate_for_momentum

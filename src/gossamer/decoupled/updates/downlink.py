@@ -24,7 +24,7 @@ from gossamer.comm.codec.payloads import kernels_with
 from gossamer.comm.coding import Coding
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.transfers import WeightTransfer, announced
-from gossamer.core.tensors import as_one_call
+from gossamer.core.tensors.values import as_one_call
 from gossamer.decoupled.letters import LOST, LetterContext
 from gossamer.decoupled.merging.outer_step import OuterState, OuterStep
 from gossamer.decoupled.merging.plan import MergePlan

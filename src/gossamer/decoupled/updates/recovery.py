@@ -22,8 +22,8 @@ from gossamer.comm.codec.partial import DENSE, RANK_MAX, PartialFormat, is_parti
 from gossamer.comm.coding import Encoding
 from gossamer.comm.mixing.costs import MergeWork
 from gossamer.comm.mixing.fragments import Fragment
-from gossamer.core.heartbeat import beat
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.values import raw_bytes
 from gossamer.decoupled.codec_costs import spend_on
 from gossamer.decoupled.letters import NOTHING, LetterContext
 from gossamer.decoupled.merging.rounding import codec_of_payload

@@ -24,9 +24,8 @@ from gossamer.comm.codec.kernels import Runs, numel_of
 from gossamer.comm.codec.payloads import block_codec_of, kernels_with
 from gossamer.comm.codec.sharded import block_placement, payload_placement
 from gossamer.comm.coding import Coding
-from gossamer.core.pinned import pinned_blocks
-from gossamer.core.streams import read_back
-from gossamer.core.tensors import as_one_call
+from gossamer.core.tensors.streams import pinned_blocks, read_back
+from gossamer.core.tensors.values import as_one_call
 from gossamer.training.device_room import DeviceRoom, slices_on
 from gossamer.training.devices import to_host
 from gossamer.training.layout import (

@@ -24,9 +24,9 @@ from torch import Tensor
 from gossamer.comm.codec.blocks import BlockCodec
 from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.comm.mixing.merge import CANCELLED, relative_weights
-from gossamer.core.cores import on_threads
-from gossamer.core.heartbeat import beat
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.cores import on_threads
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.values import as_one_call
 from gossamer.decoupled.merging.rounding import codec_of_payload
 from gossamer.outer.fused import fused_add_
 from gossamer.training.layout import BLOCK_VALUES, cut_slices, gather, merge, new_like, temporary

@@ -31,10 +31,10 @@ from gossamer.comm.codec.tile_values import (
 )
 from gossamer.comm.codec.tiles import Tile, tiles_of
 from gossamer.comm.mixing.fragments import Fragment
-from gossamer.core.cores import on_threads, thread_shares
-from gossamer.core.heartbeat import beat
-from gossamer.core.streams import queue_copy, read_back
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.cores import on_threads, thread_shares
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.streams import queue_copy, read_back
+from gossamer.core.tensors.values import as_one_call
 from gossamer.decoupled.merging.outer_step import OuterState
 from gossamer.decoupled.merging.partial import MergedTile, TileAnswer, TileState, merge_tile
 from gossamer.decoupled.merging.plan import MergePlan

@@ -19,8 +19,8 @@ from torch import Tensor
 from gossamer.cluster.storage.read_back import tensor_files
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
-from gossamer.core.stored_tensors import StoredTensors
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.files.stored_tensors import StoredTensors
+from gossamer.core.tensors.values import raw_bytes
 from gossamer.integrations.evaluated_weights import (
     Samples,
     has_changed,
@@ -38,7 +38,7 @@ from gossamer.program.state.optimizer import parameters_by_optimizer
 from gossamer.program.state.parameters import sampled
 from gossamer.program.trainer_run import TrainerRun
 from gossamer.program.trainer_site import is_site
-from gossamer.training.model_tensors import persistent_buffers
+from gossamer.training.model.saved_tensors import persistent_buffers
 
 # 1 is its version. Some loaders take every `*.safetensors` in a folder for a part of the model.
 INDEX = "gossamer-index-1.tensors"

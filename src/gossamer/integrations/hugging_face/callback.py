@@ -13,8 +13,8 @@ from weakref import WeakSet
 from torch import nn
 from torch.utils.data import IterableDataset
 
+from gossamer.core.private import check_versions
 from gossamer.core.shell import needs_extra
-from gossamer.core.versions import check_versions
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import wrap, wrapped

@@ -25,8 +25,8 @@ import torch
 
 from gossamer.cluster.process.needs import TrainerFiles
 from gossamer.cluster.storage.output_lock import lock_output
-from gossamer.core.run_files import worker_folder
-from gossamer.core.signatures import signature_of
+from gossamer.core.files.run_files import worker_folder
+from gossamer.core.introspection import signature_of
 from gossamer.integrations.hooks import wrap, wrapped
 from gossamer.notices import notify
 from gossamer.program.run import Run

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from gossamer.cluster.process.position import ENDLESS
-from gossamer.core.versions import check_versions
+from gossamer.core.private import check_versions
 from gossamer.errors import ConfigError
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import tokens_of, wrapped

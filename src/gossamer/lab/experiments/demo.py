@@ -6,7 +6,7 @@ from contextlib import suppress
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import Recipe
 from gossamer.report.comparison import ALONE, ComparedRun, key_of
-from gossamer.training.stacked_moments import refuse_unbatched
+from gossamer.training.stacked import refuse_unbatched
 
 RATE_KEYS = ("train.learning_rate", "method.outer_learning_rate", "method.outer_momentum")
 # Of each row the values of `RATE_KEYS` that it has; `benchmarks/demo.py` finds them.

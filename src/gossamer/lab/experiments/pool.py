@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.core.cgroups import usable_cores, visible_cores
-from gossamer.core.signals import leave_signals_to_parent, signals_held_back
+from gossamer.core.process.cgroups import usable_cores, visible_cores
+from gossamer.core.process.signals import leave_signals_to_parent, signals_held_back
 from gossamer.errors import RunFailed
 
 if TYPE_CHECKING:

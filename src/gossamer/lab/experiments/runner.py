@@ -22,8 +22,8 @@ from typing import Any, Literal
 import torch
 from rich.console import Console
 
-from gossamer.core.checkpoint_folders import written_atomically
-from gossamer.core.signals import leave_signals_to_parent, signals_held_back
+from gossamer.core.files.checkpoint_folders import written_atomically
+from gossamer.core.process.signals import leave_signals_to_parent, signals_held_back
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.lab.experiments.single import device_note, run_simulation
 from gossamer.lab.plan.model import planned_model

@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 
-from gossamer.core.run_files import BEST_SIMULATED
+from gossamer.core.files.run_files import BEST_SIMULATED
+from gossamer.core.process.signals import handling_signals
 from gossamer.core.shell import gossamer_command
-from gossamer.core.signals import handling_signals
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.events import Failed
 from gossamer.methods.base import training_of

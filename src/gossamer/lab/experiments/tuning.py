@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gossamer.core.limits import WHOLE_NUMBER_MAX
+from gossamer.core.checks import WHOLE_NUMBER_MAX
 from gossamer.core.seeding import derive_seed
 from gossamer.core.shell import needs_extra
 from gossamer.errors import ConfigError, RunFailed

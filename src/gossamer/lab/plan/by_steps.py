@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from gossamer.core.ranges import Range
+from gossamer.core.units import Range
 from gossamer.lab.plan import launch_times
 from gossamer.lab.plan.data_parallel import PowerSgd, ddp_s, fastest_power_sgd, is_like_the_race
 from gossamer.lab.plan.estimate import RunEstimate, alone

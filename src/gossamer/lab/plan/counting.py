@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from gossamer.core.limits import check_model_size
+from gossamer.core.checks import check_model_size
 from gossamer.core.private import set_private
 from gossamer.core.shell import needs_extra
 from gossamer.errors import ConfigError

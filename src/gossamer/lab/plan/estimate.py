@@ -16,7 +16,7 @@ from typing import Any
 from gossamer.comm.codec import PLAIN
 from gossamer.comm.context import MethodState
 from gossamer.comm.mixing import slice_sizes
-from gossamer.core.ranges import Range
+from gossamer.core.units import Range
 from gossamer.errors import ConfigError
 from gossamer.lab.plan.evidence import (
     INT4_INCREASE,
@@ -55,8 +55,8 @@ from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.training.scaling.step_plan import StepPlan
 from gossamer.training.settings import Training
-from gossamer.training.step_plan import StepPlan
 
 _ROUNDS = 2  # the second one is like all later ones
 _MORE_ROUNDS = 12  # where the steps of a round adapt to the links, or partners change

@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from gossamer.core.ranges import Range
-from gossamer.core.units import format_count
+from gossamer.core.units import Range, format_count
 from gossamer.lab.plan.scaling import token_factors
 
 INNER_STEPS_MAX = 1500

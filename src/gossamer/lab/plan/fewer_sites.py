@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
-from gossamer.core.ranges import Range
+from gossamer.core.units import Range
 from gossamer.errors import ConfigError
 from gossamer.lab.plan.estimate import RunEstimate, alone, estimate
 from gossamer.lab.plan.links import site_rates

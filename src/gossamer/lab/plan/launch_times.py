@@ -5,7 +5,7 @@ The constants are measured with a Hugging Face Trainer on a CPU, in `benchmarks/
 
 import math
 
-from gossamer.core.limits import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
+from gossamer.core.checks import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
 from gossamer.lab.plan.links import site_rates
 from gossamer.lab.plan.question import Question
 from gossamer.sim.compute import BYTES_PER_VALUE

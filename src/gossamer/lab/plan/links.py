@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.core.checks import prefixed
-from gossamer.core.text_files import find_file
+from gossamer.core.files.text_files import find_file
 from gossamer.core.units import parse_latency, parse_rate, units_needed
 from gossamer.errors import ConfigError, nearest
 from gossamer.recipe.loading import read_network

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
-from gossamer.core.text_files import find_file, read_json_table
+from gossamer.core.files.text_files import find_file, read_json_table
 from gossamer.core.units import parse_count
 from gossamer.errors import ConfigError, nearest
 from gossamer.lab.plan.counting import Counted, count_with_transformers

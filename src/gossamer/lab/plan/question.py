@@ -11,8 +11,8 @@ from pydantic import AfterValidator, Field, model_validator
 
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
 from gossamer.comm.mixing.costs import MergeCosts, SiteWork
-from gossamer.core.cores import THREADS_MAX
-from gossamer.core.limits import PLANNED_SITES_MAX
+from gossamer.core.checks import PLANNED_SITES_MAX
+from gossamer.core.process.cores import THREADS_MAX
 from gossamer.core.settings import Settings
 from gossamer.core.units import Count, Duration, Rate, Size, format_count
 from gossamer.decoupled.codec_costs import costs_with
@@ -38,7 +38,7 @@ from gossamer.runtime.measure.epoch_factor import Kind
 from gossamer.runtime.membership.settings import Interval
 from gossamer.sim.compute import BYTES_PER_VALUE, DISK_BYTES_PER_S, PayloadDtype, Timing
 from gossamer.sim.network.settings import Network, PairLink, RelayLink
-from gossamer.training.step_plan import StepPlan
+from gossamer.training.scaling.step_plan import StepPlan
 
 YEAR_S = 365.0 * 86400.0
 CORES_MIN = 0.1

@@ -7,7 +7,7 @@ loss is higher by some share needs more tokens for the same loss; the two fits g
 import math
 from dataclasses import dataclass
 
-from gossamer.core.ranges import Range
+from gossamer.core.units import Range
 
 
 @dataclass(frozen=True, slots=True)

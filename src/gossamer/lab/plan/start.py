@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from gossamer.cluster.net.addresses import join_address
-from gossamer.core.limits import BATCH_SIZE_MAX
+from gossamer.core.checks import BATCH_SIZE_MAX
 from gossamer.core.shell import gossamer_command, installed_program, printable
 from gossamer.core.units import format_count
 from gossamer.errors import ConfigError
@@ -23,7 +23,7 @@ from gossamer.methods import RECOMMENDED, build_method
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method
 from gossamer.runtime.default_syncers import default_syncers
-from gossamer.training.step_plan import StepPlan
+from gossamer.training.scaling.step_plan import StepPlan
 
 _LOOPBACK = "127.0.0.1"
 _UNKNOWN_HOST = "HOST"

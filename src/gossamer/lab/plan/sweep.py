@@ -2,8 +2,7 @@
 
 import math
 
-from gossamer.core.checks import prefixed
-from gossamer.core.limits import PLAN_POINTS_MAX, check_limit
+from gossamer.core.checks import PLAN_POINTS_MAX, check_limit, prefixed
 from gossamer.core.units import (
     format_count,
     parse_count,

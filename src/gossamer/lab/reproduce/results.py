@@ -9,8 +9,8 @@ from typing import Any, Protocol
 
 import torch
 
-from gossamer.core.files import to_json, write_atomically
-from gossamer.core.text_files import read_text
+from gossamer.core.files.atomic import to_json, write_atomically
+from gossamer.core.files.text_files import read_text
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.recipe.loading import Recipe
 from gossamer.recipe.validation import prepare

@@ -33,7 +33,7 @@ class _TrainerFinder:
             if find_spec("gossamer") is None:
                 sys.stderr.write(f"error: --attach: install Gossamer for {sys.executable} too\n")
                 raise SystemExit(2)
-            with import_module("gossamer.core.gc_tuning").large_imports():
+            with import_module("gossamer.core.process.gc_tuning").large_imports():
                 import_module("gossamer.integrations.hugging_face.attach").attach_to(module.Trainer)
 
         vars(spec.loader)["exec_module"] = execute_and_attach

@@ -5,7 +5,7 @@ import secrets
 from functools import partial
 
 from gossamer.cluster.net.addresses import is_wildcard, join_address, split_address
-from gossamer.core.limits import shortened
+from gossamer.core.checks import shortened
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.ssh.connection.login import LOCALHOST, ssh_settings
 from gossamer.launch.ssh.connection.node import Node, failures_of, on_all

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from gossamer.core.limits import shortened
+from gossamer.core.checks import shortened
 from gossamer.errors import ConfigError
 
 _NAME = re.compile(r"(?:ssh://)?[^\s/-][^\s/]*")

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gossamer.core.run_files import MODEL
+from gossamer.core.files.run_files import MODEL
 from gossamer.core.shell import gossamer_command
 from gossamer.launch.ssh import keys
 from gossamer.launch.ssh.connection.node import Node, failures_of

@@ -15,7 +15,7 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from gossamer.core.files import HOSTS_JSON, write_atomically
+from gossamer.core.files.atomic import HOSTS_JSON, write_atomically
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
 from gossamer.launch.site_file import (

@@ -14,8 +14,8 @@ from gossamer.cluster.net.addresses import is_loopback, join_address, split_addr
 from gossamer.cluster.net.certs import worker_name
 from gossamer.cluster.probe import Probe
 from gossamer.cluster.probe.findings import Finding
-from gossamer.core.cgroups import granted_share_of_cores
-from gossamer.core.files import write_atomically
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.process.cgroups import granted_share_of_cores
 from gossamer.errors import GossamerError
 from gossamer.launch.site_file import read_site_file
 

@@ -8,7 +8,7 @@ from typing import Any, Literal, Self
 from pydantic import BaseModel
 
 from gossamer.cluster.net.addresses import is_loopback, is_wildcard, split_address
-from gossamer.core.files import HOSTS_JSON, write_atomically
+from gossamer.core.files.atomic import HOSTS_JSON, write_atomically
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import Host
 from gossamer.notices import notify

@@ -4,7 +4,7 @@ import fcntl
 from pathlib import Path
 from typing import IO
 
-from gossamer.core.checkpoint_folders import lock
+from gossamer.core.files.checkpoint_folders import lock
 from gossamer.notices import notify
 
 _FILE = ".hosts.lock"

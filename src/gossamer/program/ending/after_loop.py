@@ -26,8 +26,8 @@ from gossamer.cluster.storage.revised_model import (
     save_revised,
     upload_results,
 )
-from gossamer.core.run_files import PROGRAM_MODEL, UNREVISED_MODEL
-from gossamer.core.tensors import is_finite
+from gossamer.core.files.run_files import PROGRAM_MODEL, UNREVISED_MODEL
+from gossamer.core.tensors.values import is_finite
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.program.ending import finished_runs
@@ -40,7 +40,7 @@ from gossamer.program.loop_exit import call_at_exit
 from gossamer.program.projections.trace import shard_of
 from gossamer.program.ranks.site import named_parameters
 from gossamer.program.state.models import models_by_folder, tensors_to_save
-from gossamer.training.optimizer_state import layers_of
+from gossamer.training.optimizers.state import layers_of
 
 _KEPT = "the program has chosen its weights with `run.keep_model()`"
 _AVERAGED = "a Schedule-Free optimizer has evaluation weights"

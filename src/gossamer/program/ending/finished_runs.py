@@ -13,7 +13,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.results import read_summary
-from gossamer.core.run_files import worker_folder
+from gossamer.core.files.run_files import worker_folder
 from gossamer.errors import ConfigError
 from gossamer.program.ending.held_weights import Fingerprint
 from gossamer.program.options import Options, ask_coordinator

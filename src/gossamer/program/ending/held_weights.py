@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gossamer.comm.checks import checksum
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.program.projections.trace import is_plain, shard_of
 from gossamer.program.ranks.site import named_parameters
 from gossamer.program.state.parameters import sampled

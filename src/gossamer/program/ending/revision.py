@@ -20,9 +20,9 @@ from gossamer.cluster.storage.pretrained import saved_tensor
 from gossamer.cluster.storage.results import read_summary, unrevised_in
 from gossamer.cluster.storage.revised_model import write_revised
 from gossamer.cluster.storage.tensor_file import write_tensors
-from gossamer.core.checkpoint_folders import remove
-from gossamer.core.files import write_atomically
-from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.checkpoint_folders import remove
+from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError
 from gossamer.notices import notify
 from gossamer.program.ending.held_weights import Placement, Reading

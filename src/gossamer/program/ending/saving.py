@@ -17,9 +17,9 @@ from gossamer.cluster.export import (
 )
 from gossamer.cluster.program_model import added_parameters, save_program_model, save_weights
 from gossamer.cluster.storage.loading import OTHER_WEIGHTS
-from gossamer.core.checkpoint_folders import written_atomically
-from gossamer.core.protocols import implements
-from gossamer.core.run_files import TEMPLATE
+from gossamer.core.files.checkpoint_folders import written_atomically
+from gossamer.core.files.run_files import TEMPLATE
+from gossamer.core.introspection import implements
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.program.engine.proxy import EngineProxy

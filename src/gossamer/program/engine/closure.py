@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from gossamer.core.forks import private
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.host_memory import private
+from gossamer.core.tensors.values import is_finite
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods.base import Method
 from gossamer.program.engine.engine import UserEngine

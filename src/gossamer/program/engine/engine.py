@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gossamer.core.streams import finish_queued
+from gossamer.core.tensors.streams import finish_queued
 from gossamer.notices import notify
 from gossamer.program.engine.handoff import (
     Answer,

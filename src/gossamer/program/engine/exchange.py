@@ -11,10 +11,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.core.heartbeat import beat
-from gossamer.core.pinned import pin_in_place, pinned_blocks
-from gossamer.core.streams import queue_copy
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.streams import pin_in_place, pinned_blocks, queue_copy
+from gossamer.core.tensors.values import as_one_call
 from gossamer.program.ranks.site import (
     Extent,
     Section,

@@ -10,12 +10,12 @@ from threading import get_ident
 import torch
 from torch import nn
 
-from gossamer.core.step_hooks import AFTER_STEP
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.schedule.rate_checks import OwnCounterCheck
 from gossamer.program.schedule.run_length import TokenCheck
 from gossamer.program.schedule.unpassed import StraySchedulers
+from gossamer.training.step_hooks import AFTER_STEP
 from gossamer.training.tensor_kinds import dense_parts
 
 _IN_A_ROW = 2  # optimizer steps after accumulated batches that show the mistake

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from gossamer.cluster.storage.user_state import RankStates, StateSource
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.program.engine.handoff import (
     Answer,
@@ -45,8 +45,8 @@ from gossamer.runtime.measure.pooled import Sums
 from gossamer.runtime.membership.protocol import OwnData
 from gossamer.runtime.transfer.held_zeros import Masks
 from gossamer.training.devices import to_device
+from gossamer.training.forward_passes import log_probabilities
 from gossamer.training.layout import new_like
-from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
 
 OVERWRITTEN = (

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from gossamer.cluster.storage.user_state import StateSource
 from gossamer.comm.mixing.anchored_average import Anchored
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.errors import ConfigError
 from gossamer.program.engine.evaluation import (
     evaluation_mode,
@@ -48,7 +48,7 @@ from gossamer.program.state.models import changed_names, tensors_to_save
 from gossamer.program.state.parameters import UserParameters
 from gossamer.program.state.wrappers import unwrapped
 from gossamer.runtime.measure.pooled import Sums
-from gossamer.training.model_tensors import persistent_buffers
+from gossamer.training.model.saved_tensors import persistent_buffers
 from gossamer.training.replica import Replica
 
 

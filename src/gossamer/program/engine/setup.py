@@ -29,8 +29,8 @@ from gossamer.program.zero.parameters import ZeroParameters
 from gossamer.program.zero.partitions import partitions_of
 from gossamer.program.zero.support import check_engine
 from gossamer.runtime.membership.protocol import OwnData
-from gossamer.training.step_plan import StepPlan
-from gossamer.training.whole_batch import RecentParts
+from gossamer.training.scaling.step_plan import StepPlan
+from gossamer.training.scaling.whole_batch import RecentParts
 
 Predict = Callable[[nn.Module], Tensor]
 Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None

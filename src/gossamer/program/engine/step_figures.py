@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.core.streams import mark_queued, queue_copy
+from gossamer.core.tensors.streams import mark_queued, queue_copy
 from gossamer.errors import ConfigError
 from gossamer.training.replica import Replica
 

@@ -20,11 +20,11 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.job import Losses, Queued
-from gossamer.core.pinned import pinned_blocks
-from gossamer.core.streams import (
+from gossamer.core.tensors.streams import (
     finish_queued,
     mark_queued,
     mark_time,
+    pinned_blocks,
     queue_after,
     queue_copy,
     seconds_between,

@@ -9,7 +9,7 @@ import math
 from collections.abc import Collection, Sequence
 from itertools import chain
 
-from gossamer.core.run_files import KEPT_ZEROS
+from gossamer.core.files.run_files import KEPT_ZEROS
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.projections.pruning import PrunedWeights
 from gossamer.program.ranks.tensor_parallel import ranks_per_batch

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from fractions import Fraction
 
+from gossamer.training.scaling.step_plan import StepPlan
 from gossamer.training.settings import GlobalBatch
-from gossamer.training.step_plan import StepPlan
 
 _GROWTH_WORTH_ADVICE = 1.5
 _NEAR_ENOUGH = Fraction(9, 8)  # times a site's share; smaller micro-batches use a device less well

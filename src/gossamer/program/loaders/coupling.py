@@ -25,12 +25,12 @@ from torch.utils._pytree import tree_leaves
 
 from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.cluster.process.scratch import NoTrial, WriteGuard, scratch_state
-from gossamer.core.eager import uncompiled
 from gossamer.program.loaders.batch_division import ENOUGH_EXAMPLES, MicroBatchLimit
 from gossamer.program.loaders.comparison import first_batch
 from gossamer.program.loaders.sampling import seeded, spare_copy
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.training.batches import mapped
+from gossamer.training.devices import uncompiled
 
 _OF_FUSED_DROPOUT = ("dropout_p", "dropout")  # arguments of attention and RNNs, and their backward
 _DEVIATION = 0.5  # of a normal value; with none, a noise's scale would get no gradient

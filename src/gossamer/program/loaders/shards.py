@@ -21,8 +21,8 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.core.introspection import signature_of
 from gossamer.core.private import set_private
-from gossamer.core.signatures import signature_of
 from gossamer.errors import ConfigError
 from gossamer.program.loaders.sampling import seeded
 from gossamer.program.loaders.streams import in_turn, length_of, stages_of, unsplit

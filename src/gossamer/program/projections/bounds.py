@@ -11,7 +11,7 @@ from typing import Any, Literal
 import torch
 from torch import nn
 
-from gossamer.core.signatures import signature_of
+from gossamer.core.introspection import signature_of
 from gossamer.errors import ConfigError
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import UserParameters

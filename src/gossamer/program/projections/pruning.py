@@ -25,17 +25,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossamer.core.heartbeat import beat
-from gossamer.core.run_files import KEPT_ZEROS
-from gossamer.core.step_hooks import AFTER_STEP, Remove
-from gossamer.core.streams import mark_queued, queue_copy
-from gossamer.core.tensors import as_one_call
+from gossamer.core.files.run_files import KEPT_ZEROS
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.streams import mark_queued, queue_copy
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.partitioned import Partitioned
 from gossamer.program.ranks.site import Site, joined, local_part, whole_of
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import UserParameters
 from gossamer.training.sharding import gathered
+from gossamer.training.step_hooks import AFTER_STEP, Remove
 
 _SEARCH_EVERY_STEPS = 16
 _SAMPLE_VALUES = 4096

@@ -20,8 +20,6 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gossamer.core.eager import uncompiled
-from gossamer.core.step_hooks import AFTER_STEP, BEFORE_STEP, Remove
 from gossamer.errors import ConfigError
 from gossamer.printing import tensors_named
 from gossamer.program.projections.bounds import Projections
@@ -34,7 +32,8 @@ from gossamer.program.projections.trace import (
 )
 from gossamer.program.ranks.site import Site, local_part, notify_of_site
 from gossamer.program.state.parameters import UserParameters
-from gossamer.training.closures import with_wrapped_closure
+from gossamer.training.devices import uncompiled
+from gossamer.training.step_hooks import AFTER_STEP, BEFORE_STEP, Remove, with_wrapped_closure
 
 _ROUNDING = 1e-5  # of a tensor's norm, by which a second projection may move it in fp32
 _REPEATS = 4

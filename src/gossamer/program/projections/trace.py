@@ -33,7 +33,7 @@ from torch.utils import _python_dispatch as dispatch
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import TensorWeakRef
 
-from gossamer.core.tensors import changed_arguments
+from gossamer.core.tensors.values import changed_arguments
 from gossamer.program.state.parameters import sampled
 
 _MODULE_CALL = nn.Module._call_impl.__code__

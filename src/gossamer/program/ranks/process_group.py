@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gossamer.core.streams import used_here
+from gossamer.core.tensors.streams import used_here
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.notices import notify
 from gossamer.program.ranks.partitioned import Part, Partitioned, clipped, repartition

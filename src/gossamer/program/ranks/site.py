@@ -19,14 +19,14 @@ import torch
 from torch import Tensor, nn
 
 import gossamer.errors
-from gossamer.core.streams import finish_queued
+from gossamer.core.tensors.streams import finish_queued
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.notices import notify
-from gossamer.training.dtensors import distributed
 from gossamer.training.layout import overlap, plain_name
 from gossamer.training.sharding.channels import Channel
 from gossamer.training.sharding.placement import rows_of_rank
 from gossamer.training.sharding.tensor import FEW_VALUES
+from gossamer.training.tensor_kinds import distributed
 
 
 @dataclass(frozen=True)

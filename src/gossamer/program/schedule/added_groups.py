@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import named_parameters
 from gossamer.program.state.optimizer import UserOptimizer, plain_part
-from gossamer.training.optimizer_state import layers_of, parameters_of
+from gossamer.training.optimizers.state import layers_of, parameters_of
 
 _LISTS = ("params", "param_names")
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from gossamer.cluster.changes import Changes
-from gossamer.core.signatures import signature_of
+from gossamer.core.introspection import signature_of
 from gossamer.notices import notify
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
 from gossamer.program.schedule.scheduler_kinds import LAST_BATCH, schedulers_in

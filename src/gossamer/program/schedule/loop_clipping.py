@@ -1,8 +1,9 @@
 """Lets a program's `clip_grad_norm_` clip by the whole batch's norm, when sites divide the batch.
 
-`gossamer.training.whole_batch` has the rule. PyTorch has no hook for clipping, so while such a run
-is under way, the function that scales gradients by a given norm is replaced. `clip_grad_norm_`
-looks it up in each call, however the program has imported that. Other models are clipped as ever.
+`gossamer.training.scaling.whole_batch` has the rule. PyTorch has no hook for clipping, so while
+such a run is under way, the function that scales gradients by a given norm is replaced.
+`clip_grad_norm_` looks it up in each call, however the program has imported that. Other models are
+clipped as ever.
 """
 
 import math
@@ -18,8 +19,8 @@ from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
 
 from gossamer.core.private import set_private
-from gossamer.training.dtensors import gathered, local_part, summed_over
-from gossamer.training.whole_batch import RecentParts, sketch_of, whole_norm
+from gossamer.training.scaling.whole_batch import RecentParts, sketch_of, whole_norm
+from gossamer.training.tensor_kinds import gathered, local_part, summed_over
 
 _STORED_MAX = 16  # calls in a step; one for each tensor would add megabytes to a state's header
 

@@ -19,10 +19,10 @@ from gossamer.program.ranks.site import Site, notify_of_site
 from gossamer.program.schedule.loop_clipping import LoopClipping
 from gossamer.program.schedule.scaled_steps import ScaledSteps
 from gossamer.program.state.optimizer import UserOptimizer
-from gossamer.training.safe_rates import safe_rate, safe_rate_of_tables
-from gossamer.training.step_factor import Scaling
-from gossamer.training.step_plan import StepPlan
-from gossamer.training.whole_batch import RecentParts
+from gossamer.training.scaling.rate_limits import safe_rate, safe_rate_of_tables
+from gossamer.training.scaling.step_factor import Scaling
+from gossamer.training.scaling.step_plan import StepPlan
+from gossamer.training.scaling.whole_batch import RecentParts
 
 STORED = "step_factor"  # the key in `Replica.schedule`
 _GRADIENTS = "recent_gradients"  # and those of a divided batch's `RecentParts`

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from gossamer.core.signatures import signature_of
+from gossamer.core.introspection import signature_of
 from gossamer.program.ranks.site import Site
 from gossamer.program.schedule.call_counts import CallCount
 from gossamer.program.schedule.scheduler_kinds import stepping_method

@@ -13,8 +13,8 @@ from gossamer.errors import ConfigError
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
 from gossamer.program.state.optimizer import UserOptimizer
-from gossamer.training.optimizer_state import layers_of
-from gossamer.training.weight_points import is_pytorchs
+from gossamer.training.optimizers.state import layers_of
+from gossamer.training.optimizers.weight_points import is_pytorchs
 
 DRIFT_SHARE = 0.1  # of the run; a schedule that is further off gets a warning
 _STEPS_WATCHED = 64  # by which even an inverse square root has become smooth

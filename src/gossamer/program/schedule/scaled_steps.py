@@ -1,10 +1,10 @@
 """Scales an optimizer's learning rates without disturbing the program's own schedule.
 
-`gossamer.training.step_factor` has the rule. Hooks replace each group's learning rate only during
-`optimizer.step()`, so schedulers, closures and checkpoints see the program's own.
+`gossamer.training.scaling.step_factor` has the rule. Hooks replace each group's learning rate only
+during `optimizer.step()`, so schedulers, closures and checkpoints see the program's own.
 
 For SGD the rule needs the gradient noise, which `LoopNoise` measures; see
-`gossamer.training.gradient_noise`.
+`gossamer.training.scaling.rate_limits`.
 """
 
 import math
@@ -20,12 +20,17 @@ from torch.nn.utils import get_total_norm
 
 from gossamer.program.ranks.site import Site
 from gossamer.stored.schedules import stored_safe_of_tables
-from gossamer.training.closures import with_wrapped_closure
-from gossamer.training.dtensors import local_part
-from gossamer.training.gradient_noise import MEASURED_EVERY, GradientNoise, is_of_adagrad, is_of_sgd
-from gossamer.training.optimizer_state import layers_of
-from gossamer.training.safe_rates import safe_rate_in
-from gossamer.training.step_factor import Scaling
+from gossamer.training.optimizers.state import layers_of
+from gossamer.training.scaling.rate_limits import (
+    MEASURED_EVERY,
+    GradientNoise,
+    is_of_adagrad,
+    is_of_sgd,
+    safe_rate_in,
+)
+from gossamer.training.scaling.step_factor import Scaling
+from gossamer.training.step_hooks import with_wrapped_closure
+from gossamer.training.tensor_kinds import local_part
 
 _NAMES_MAX = 4  # layer-wise rates give dozens of groups
 

@@ -10,7 +10,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
-from gossamer.core.signatures import signature_of
+from gossamer.core.introspection import signature_of
 
 # As PyTorch, Transformers and DeepSpeed name them.
 _LENGTHS = ("T_max", "total_steps", "num_training_steps", "total_num_steps")

@@ -19,7 +19,7 @@ from torch.optim.swa_utils import SWALR
 from gossamer.errors import ConfigError
 from gossamer.program.schedule.loop_rates import LoopRates
 from gossamer.program.schedule.watched_scheduler import WatchedScheduler
-from gossamer.training.optimizer_state import layers_of
+from gossamer.training.optimizers.state import layers_of
 
 _TIMM = ("timm.scheduler.scheduler", "Scheduler")
 _ACCELERATE = ("accelerate.scheduler", "AcceleratedScheduler")

@@ -20,8 +20,8 @@ from gossamer.cluster.program_fingerprint import of_this_process, record_program
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.selection import read_label
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.run_files import worker_folder
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.run_files import worker_folder
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods.base import Method
 from gossamer.outer.rule import outer_values_in
@@ -43,7 +43,7 @@ from gossamer.runtime.membership.protocol import (
     Stage,
 )
 from gossamer.runtime.order.account import division_from_json
-from gossamer.training.step_plan import StepPlan
+from gossamer.training.scaling.step_plan import StepPlan
 
 NO_LENGTH = (
     "this program names no length, and the run has no --rounds; loop over `run.steps(n)` or "

@@ -30,7 +30,7 @@ from gossamer.runtime.membership.protocol import (
     RunSettings,
 )
 from gossamer.stored.programs import STAYS_LOCAL, exchanges_any_of, lacks_outside
-from gossamer.training.watch import trainable_averages
+from gossamer.training.model.watch import trainable_averages
 
 
 def _is_built(model: nn.Module | None) -> bool:

@@ -31,7 +31,7 @@ from gossamer.runtime.membership.settings import Interval
 from gossamer.runtime.membership.spec import Moments, SharedSettings
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
-from gossamer.training.step_watcher import WholeStep
+from gossamer.training.step_hooks import WholeStep
 
 
 @dataclass(frozen=True)

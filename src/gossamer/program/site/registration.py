@@ -46,8 +46,8 @@ from gossamer.runtime.membership.protocol import (
 )
 from gossamer.runtime.order.division import Batching
 from gossamer.training.data_shares import DataWeights
-from gossamer.training.step_plan import StepPlan
-from gossamer.training.whole_batch import RecentParts
+from gossamer.training.scaling.step_plan import StepPlan
+from gossamer.training.scaling.whole_batch import RecentParts
 
 _SIZE_UNKNOWN = (
     "the size of this site's data is unknown; give `run.prepare` or `state=` one loader whose "

@@ -10,8 +10,8 @@ from gossamer.cluster.coordinator.reservations import reserve_index
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.selection import read_label
-from gossamer.core.checkpoint_folders import complete
-from gossamer.core.run_files import worker_folder
+from gossamer.core.files.checkpoint_folders import complete
+from gossamer.core.files.run_files import worker_folder
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods.base import Method
 from gossamer.program.options import (

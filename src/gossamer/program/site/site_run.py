@@ -30,7 +30,7 @@ from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.step_timer import StepTimer, TimedTraining
 from gossamer.cluster.process.trainer import BusyKind
 from gossamer.cluster.process.worker import WorkerProcess
-from gossamer.core.forks import forget_loop, note_loop
+from gossamer.core.tensors.host_memory import forget_loop, note_loop
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
@@ -90,8 +90,8 @@ from gossamer.runtime.membership.protocol import (
 from gossamer.runtime.memory import free_bytes
 from gossamer.runtime.order.queue import StepQueue
 from gossamer.runtime.transfer.best_model import BestHistory
-from gossamer.training.norm_statistics import norm_layers
-from gossamer.training.step_plan import StepPlan
+from gossamer.training.model.norm_statistics import norm_layers
+from gossamer.training.scaling.step_plan import StepPlan
 
 _NEARLY_DONE = 0.95  # of a run's steps; a loop's own count of them may be off by a few
 _of_thread = threading.local()  # `runs`: weak references to the runs that the thread has joined

@@ -23,14 +23,14 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
-from gossamer.core.eager import uncompiled
-from gossamer.core.heartbeat import beat
 from gossamer.core.private import set_private
-from gossamer.core.streams import queue_copy
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.streams import queue_copy
 from gossamer.notices import notify
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.observer import WeightObserver
-from gossamer.training.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
+from gossamer.training.devices import uncompiled
+from gossamer.training.model.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
 from gossamer.training.tensor_kinds import unusual_kind
 
 _HOST = torch.device("cpu")

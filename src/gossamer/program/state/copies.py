@@ -16,16 +16,16 @@ from threading import get_ident
 import torch
 from torch import Tensor
 
-from gossamer.core.run_files import OUTSIDE_MODEL
-from gossamer.core.step_hooks import AFTER_STEP, Remove
-from gossamer.core.streams import queue_copy
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.files.run_files import OUTSIDE_MODEL
+from gossamer.core.tensors.streams import queue_copy
+from gossamer.core.tensors.values import raw_bytes
 from gossamer.errors import ConfigError
 from gossamer.printing import tensors_named
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.parameters import Slots, UserParameters, sampled
 from gossamer.training.layout import plain_name
 from gossamer.training.sharding.crc import crc32
+from gossamer.training.step_hooks import AFTER_STEP, Remove
 from gossamer.training.tensor_kinds import unusual_kind
 
 Samples = dict[int, Tensor]

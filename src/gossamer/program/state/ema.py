@@ -33,7 +33,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel, get_ema_avg_fn, get_ema_multi_avg_fn
 
-from gossamer.core.run_files import EMA_STEPS, EMA_WEIGHTS
+from gossamer.core.files.run_files import EMA_STEPS, EMA_WEIGHTS
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters, notify_of_site
 from gossamer.program.state.models import Sample, apart_from, originals_of, samples_of

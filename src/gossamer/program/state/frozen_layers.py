@@ -9,10 +9,10 @@ from threading import get_ident
 import torch
 from torch import Tensor
 
-from gossamer.core.step_hooks import BEFORE_STEP, Remove
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import UserParameters
 from gossamer.training.replica import Replica
+from gossamer.training.step_hooks import BEFORE_STEP, Remove
 
 
 class FrozenLayers(WeightObserver):

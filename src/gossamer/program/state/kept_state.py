@@ -22,15 +22,15 @@ from torch.utils._pytree import tree_leaves
 
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.comm.manifest import is_sendable
-from gossamer.core.run_files import KEPT_EXTRA_STATE
+from gossamer.core.files.run_files import KEPT_EXTRA_STATE
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, named_parameters, notify_of_site, whole_of
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.models import apart_from
 from gossamer.training.layout import plain_name
+from gossamer.training.model.watch import StateWatch, Watched, extra_state_owners
 from gossamer.training.sharding import gathered
 from gossamer.training.tensor_kinds import unusual_kind
-from gossamer.training.watch import StateWatch, Watched, extra_state_owners
 
 _BYTES_MAX = 1 << 24  # a joining site takes no larger tensor beside a small model
 _SPARSE = (torch.sparse_coo, torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc)

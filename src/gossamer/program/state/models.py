@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.adapters import not_in_base_files, without_base
-from gossamer.core.run_files import EMA_WEIGHTS, KEPT_BYTES, OUTSIDE_MODEL
+from gossamer.core.files.run_files import EMA_WEIGHTS, KEPT_BYTES, OUTSIDE_MODEL
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters
 from gossamer.program.state.optimizer import parameters_by_optimizer
@@ -22,7 +22,7 @@ from gossamer.program.state.parameters import MasterWeights, sampled
 from gossamer.program.state.wrappers import WithOutside, unwrapped
 from gossamer.program.state.zero_engines import is_engine
 from gossamer.training.layout import plain_name
-from gossamer.training.model_tensors import exported_tensors
+from gossamer.training.model.saved_tensors import exported_tensors
 from gossamer.training.tensor_kinds import overlapping, unusual_kind
 
 Models = nn.Module | Mapping[str, nn.Module] | Sequence[nn.Module]

@@ -6,7 +6,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from gossamer.program.state.zero_engines import is_engine
-from gossamer.training.optimizer_state import layers_of
+from gossamer.training.optimizers.state import layers_of
 
 _OFFLOADING_OPTIMIZERS = ("CPUOffloadOptimizer", "DeepSpeedCPUAdam", "DeepSpeedCPULion")
 

@@ -13,8 +13,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from gossamer.core.forks import inherited
-from gossamer.core.stored_tensors import DTYPE_NAMES
+from gossamer.core.files.stored_tensors import DTYPE_NAMES
+from gossamer.core.tensors.host_memory import inherited
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.program.ranks.commands import Form
@@ -28,7 +28,12 @@ from gossamer.program.ranks.site import (
 )
 from gossamer.program.state import rank_states
 from gossamer.program.state.rank_states import is_dtensor
-from gossamer.training.optimizer_state import (
+from gossamer.training.optimizers.plain_values import (
+    is_plain,
+    with_plain_values,
+    without_plain_values,
+)
+from gossamer.training.optimizers.state import (
     OWN,
     SCHEDULED,
     Entries,
@@ -37,9 +42,8 @@ from gossamer.training.optimizer_state import (
     layers_of,
     parameters_of,
 )
-from gossamer.training.plain_values import is_plain, with_plain_values, without_plain_values
+from gossamer.training.optimizers.weight_points import is_ordinary, sample_of
 from gossamer.training.tensor_kinds import overlapping, unusual_kind
-from gossamer.training.weight_points import is_ordinary, sample_of
 
 ALIKE = 1e-3  # relative difference that rounding explains, between the states of a site's processes
 # Suffixes of the keys in a scheduler's state whose lists have one value for each parameter group.

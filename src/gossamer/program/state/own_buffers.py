@@ -15,7 +15,7 @@ from gossamer.program.ranks.site import Site
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import UserParameters
 from gossamer.training.layout import plain_name
-from gossamer.training.norm_statistics import norm_layers
+from gossamer.training.model.norm_statistics import norm_layers
 
 _LOOKS = 4  # after consecutive steps of each round, as a queue may begin to fill at any time
 _ENTRY_VALUES = 8  # by which entries are told apart

@@ -15,10 +15,10 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, nn
 
-from gossamer.core.forks import inherited, private
-from gossamer.core.heartbeat import beat
-from gossamer.core.streams import queue_copy, used_here
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.host_memory import inherited, private
+from gossamer.core.tensors.streams import queue_copy, used_here
+from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import (
     Extent,
@@ -40,7 +40,6 @@ from gossamer.program.state.state_device import (
 from gossamer.program.state.wrappers import WithOutside, unwrapped
 from gossamer.runtime.identity.description import describe, frozen_checksum
 from gossamer.runtime.identity.weights import totals_of
-from gossamer.training.buffers import BufferLayout
 from gossamer.training.devices import to_device
 from gossamer.training.layout import (
     ParameterLayout,
@@ -51,6 +50,7 @@ from gossamer.training.layout import (
     new_like,
     plain_name,
 )
+from gossamer.training.model.buffers import BufferLayout
 from gossamer.training.tensor_kinds import overlapping
 from gossamer.training.turn import BufferWrite
 

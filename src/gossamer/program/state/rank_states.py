@@ -13,7 +13,7 @@ from torch import Tensor
 
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.program.ranks.site import Site, placed
-from gossamer.training.plain_values import flattened, nested
+from gossamer.training.optimizers.plain_values import flattened, nested
 from gossamer.training.sharding import gathered
 
 _PIECE_BYTES = 1 << 24  # a joining site takes no larger tensor beside a small model

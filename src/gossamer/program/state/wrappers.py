@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import nn
 
-from gossamer.core.run_files import OUTSIDE_MODEL
+from gossamer.core.files.run_files import OUTSIDE_MODEL
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import ALONE, Site
 from gossamer.training.layout import WRAPPED

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, NoReturn
 from gossamer.cluster.process.trainer import print_stacks
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.signal_relay import follow_relay
-from gossamer.core.signals import grace_period_s
+from gossamer.core.process.signals import grace_period_s
 from gossamer.errors import Interrupted, RunFailed
 from gossamer.notices import notify
 from gossamer.program.engine.engine import UserEngine

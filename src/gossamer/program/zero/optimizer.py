@@ -18,8 +18,8 @@ from gossamer.program.schedule.scheduler_kinds import LAST_BATCH, count_of, sche
 from gossamer.program.state.optimizer import KeepsSchedule, UserOptimizer, UserSchedule
 from gossamer.program.zero.partitions import Partition
 from gossamer.program.zero.support import basic_optimizer, is_elementwise
-from gossamer.training.optimizer_state import OWN, Entries
-from gossamer.training.weight_points import is_pytorchs
+from gossamer.training.optimizers.state import OWN, Entries
+from gossamer.training.optimizers.weight_points import is_pytorchs
 
 _ENGINE = "engine:"  # key prefix of the engine's counters, which sites without DeepSpeed ignore
 _OF_ENGINE = ("global_steps", "global_samples", "skipped_steps")

@@ -16,10 +16,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.core.heartbeat import beat
 from gossamer.core.private import set_private
-from gossamer.core.streams import queue_copy
-from gossamer.core.tensors import as_one_call
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.streams import queue_copy
+from gossamer.core.tensors.values import as_one_call
 from gossamer.program.ranks.partitioned import Partitioned
 from gossamer.program.ranks.process_group import site_of
 from gossamer.program.ranks.site import Section, Shapes, Site, elements_of, local_part, whole_of

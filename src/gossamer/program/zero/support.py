@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from gossamer.core.versions import check_versions
+from gossamer.core.private import check_versions
 from gossamer.errors import ConfigError
 
 # The wrappers whose partitions `partitions_of` knows. Their subclasses step in other ways.

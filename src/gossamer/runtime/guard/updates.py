@@ -21,8 +21,8 @@ from torch import Tensor
 
 from gossamer.comm.codec.kernels import kernels_for
 from gossamer.comm.context import Context, MethodState
-from gossamer.core.streams import read_back
-from gossamer.core.tensors import as_one_call, is_finite
+from gossamer.core.tensors.streams import read_back
+from gossamer.core.tensors.values import as_one_call, is_finite
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder

@@ -26,9 +26,9 @@ from gossamer.runtime.identity.weights import (
     summary_of,
     totals_of,
 )
-from gossamer.training.buffers import BufferLayout
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout, plain_name
+from gossamer.training.model.buffers import BufferLayout
 from gossamer.training.tensor_kinds import dense_parts, unusual_kind
 
 SETTINGS = "settings"

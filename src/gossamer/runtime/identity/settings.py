@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import nn
 
-from gossamer.core.signatures import signature_of
+from gossamer.core.introspection import signature_of
 from gossamer.training.layout import plain_name
 
 Found = Iterator[tuple[str, str]]

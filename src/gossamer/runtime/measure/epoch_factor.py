@@ -9,7 +9,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from gossamer.core.ranges import Range
+from gossamer.core.units import Range
 
 Kind = Literal["fine-tuning", "from scratch"]
 KINDS: tuple[Kind, ...] = ("fine-tuning", "from scratch")

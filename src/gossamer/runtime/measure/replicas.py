@@ -12,12 +12,12 @@ from torch import Tensor
 from gossamer.comm.divergence import js_distance, js_divergence_mway
 from gossamer.comm.mixing.anchored_average import Vectors
 from gossamer.comm.mixing.merge import mean_of, weighted_average
-from gossamer.core.protocols import implements
+from gossamer.core.introspection import implements
 from gossamer.runtime.measure.consensus import l2_consensus
 from gossamer.runtime.measure.pooled import pool
 from gossamer.runtime.measure.settings import Measure
 from gossamer.training.engine import Engine, EvalReport
-from gossamer.training.probes import POSITIONS_MAX, log_probabilities
+from gossamer.training.forward_passes import POSITIONS_MAX, log_probabilities
 from gossamer.training.task import FineTunes, StandsForText, Task
 
 _PREDICTED_MAX = 1 << 26  # log-probabilities of one worker; those of all are held at once

@@ -15,13 +15,12 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.divergence import js_distance
-from gossamer.core.protocols import implements
+from gossamer.core.introspection import implements
 from gossamer.errors import ConfigError
 from gossamer.runtime.measure.consensus import worker_mean
-from gossamer.training.blocks import Block, blocks_of
+from gossamer.training.forward_passes import log_probabilities, micro_batch_size, probe_logits
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.micro_batches import micro_batch_size, probe_logits
-from gossamer.training.probes import log_probabilities
+from gossamer.training.model.parts import Block, blocks_of
 from gossamer.training.settings import Training
 from gossamer.training.task import Predicts, Task
 

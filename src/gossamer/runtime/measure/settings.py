@@ -4,8 +4,8 @@ from typing import Annotated
 
 from pydantic import Field
 
-from gossamer.core.limits import SAMPLES_MAX
-from gossamer.core.protocols import implements
+from gossamer.core.checks import SAMPLES_MAX
+from gossamer.core.introspection import implements
 from gossamer.core.settings import Scope, Settings
 from gossamer.errors import ConfigError
 from gossamer.training.task import Task, Writes

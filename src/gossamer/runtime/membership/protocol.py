@@ -420,7 +420,7 @@ class ProgramFingerprint(Message):
     """The digests of a site's program; see `cluster.program_fingerprint`."""
 
     schema_version: Literal[1] = 1
-    command: Text  # for people; see `core.command_lines.without_values`
+    command: Text  # for people; see `core.redaction.without_values`
     directory: Text
     arguments: tuple[tuple[Short, Short], ...]  # each as given, and without a scheduler's values
     files: dict[Text, tuple[Text, Short]]  # path and digest (empty for an output), by name

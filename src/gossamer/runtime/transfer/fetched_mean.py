@@ -25,7 +25,7 @@ from gossamer.comm.codec.payloads import PLAIN
 from gossamer.comm.codec.registry import codec_of
 from gossamer.comm.coding import EncodedVector
 from gossamer.comm.transfers import announced
-from gossamer.core.host_memory import returned_memory
+from gossamer.core.tensors.host_memory import returned_memory
 from gossamer.errors import PayloadCorrupt
 from gossamer.runtime.transfer.final_group import FinalGroup, Place
 from gossamer.training.layout import concatenated

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.mixing.data_weights import shares_among
-from gossamer.core.run_files import EMA_STEPS
+from gossamer.core.files.run_files import EMA_STEPS
 from gossamer.runtime.transfer.final_group import FinalGroup, MemberLost
 from gossamer.runtime.transfer.final_tensors import FinalTensor, share_tensors
 from gossamer.training.layout import Slot

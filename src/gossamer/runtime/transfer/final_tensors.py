@@ -21,7 +21,7 @@ from gossamer.comm.checks import checksum
 from gossamer.comm.codec.payloads import PLAIN
 from gossamer.comm.context import Context
 from gossamer.comm.shown import non_finite
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.errors import PayloadCorrupt
 from gossamer.runtime.transfer.fetched_mean import Vector, average_batches
 from gossamer.runtime.transfer.final_group import FinalGroup

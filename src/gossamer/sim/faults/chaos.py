@@ -23,7 +23,7 @@ from typing import Self
 
 from pydantic import Field, model_validator
 
-from gossamer.core.limits import FAULTS_PER_HOUR_MAX
+from gossamer.core.checks import FAULTS_PER_HOUR_MAX
 from gossamer.core.settings import Settings
 from gossamer.core.units import Count, Duration
 from gossamer.sim.faults.timeline import Timeline, Window, exponential_ns

@@ -5,7 +5,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
-from gossamer.core.limits import FAULTS_PER_HOUR_MAX, WORKERS_MAX
+from gossamer.core.checks import FAULTS_PER_HOUR_MAX, WORKERS_MAX
 from gossamer.core.settings import Scope, Settings
 from gossamer.core.units import Duration, format_duration
 from gossamer.sim.faults.chaos import Chaos

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.traffic import CONTROL_BYTES_MAX
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.core.throughput import MEASURED_BYTES_LEAST, Throughput
 from gossamer.decoupled.letters import NOTHING, Letter
 from gossamer.errors import CommError, DataRace

@@ -16,7 +16,7 @@ from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
-from gossamer.core.tensors import is_finite
+from gossamer.core.tensors.values import is_finite
 from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, PeerLost
 from gossamer.runtime.mailbox import Incoming, Mailbox
 from gossamer.sim.clock import VirtualLoop, to_ns

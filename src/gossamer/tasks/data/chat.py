@@ -8,7 +8,7 @@ from pathlib import Path
 from textwrap import shorten
 from typing import Any
 
-from gossamer.core.text_files import read_json_table
+from gossamer.core.files.text_files import read_json_table
 from gossamer.errors import ConfigError
 from gossamer.tasks.data.documents import Conversation
 from gossamer.tasks.data.tokenizer import Tokenizer, library

@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import IO
 
-from gossamer.core.text_files import decode
+from gossamer.core.files.text_files import decode
 from gossamer.errors import ConfigError, nearest
 from gossamer.tasks.data.documents import Document, advice_for_columns
 from gossamer.tasks.data.formats import SUFFIXES, Format, format_of, suffix_of

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeGuard
 
-from gossamer.core.limits import RECORD_MAX, parse_nested, shortened
+from gossamer.core.checks import RECORD_MAX, parse_nested, shortened
 
 Message = dict[str, Any]
 """It has the strings "role" and "content", and may have other keys."""

@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from gossamer.core.limits import parse_nested
+from gossamer.core.checks import parse_nested
 from gossamer.tasks.data.documents import Message, is_list_of_objects, message_of, shown
 
 _ROLES = {

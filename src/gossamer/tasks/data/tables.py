@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import IO, Any
 
-from gossamer.core.limits import RECORD_LINES_MAX, RECORD_MAX, NestedTooDeeply
-from gossamer.core.text_files import decode
+from gossamer.core.checks import RECORD_LINES_MAX, RECORD_MAX, NestedTooDeeply
+from gossamer.core.files.text_files import decode
 from gossamer.errors import nearest
 from gossamer.tasks.data.documents import advice_for_columns, too_long
 from gossamer.tasks.data.rows import RowReader

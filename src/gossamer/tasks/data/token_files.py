@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.progress import Progress
 
-from gossamer.core.checkpoint_folders import lock, read_sealed, seal, written_atomically
+from gossamer.core.files.checkpoint_folders import lock, read_sealed, seal, written_atomically
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.tasks.data.answers import Encoded, ExampleEncoder

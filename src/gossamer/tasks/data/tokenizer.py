@@ -10,8 +10,8 @@ from pathlib import Path
 from textwrap import shorten
 from typing import Any
 
+from gossamer.core.files.text_files import read_json_table
 from gossamer.core.shell import needs_extra
-from gossamer.core.text_files import read_json_table
 from gossamer.errors import ConfigError
 
 FILE = "tokenizer.json"

@@ -10,8 +10,8 @@ import torch
 from pydantic import Field, field_validator
 from torch import Tensor, nn
 
+from gossamer.core.files.text_files import read_json_table
 from gossamer.core.settings import Settings
-from gossamer.core.text_files import read_json_table
 from gossamer.errors import ConfigError, nearest
 from gossamer.notices import notify
 from gossamer.tasks.data.tokenizer import library

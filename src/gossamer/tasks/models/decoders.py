@@ -17,8 +17,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
-from gossamer.core.limits import check_model_size
-from gossamer.core.text_files import read_json_table
+from gossamer.core.checks import check_model_size
+from gossamer.core.files.text_files import read_json_table
 from gossamer.errors import ConfigError
 from gossamer.printing import without_transformers_bars
 from gossamer.tasks.data.tokenizer import Tokenizer, library

@@ -4,11 +4,12 @@ A site's rank 0 runs the method, unchanged. Its vectors are `ShardedTensor`s: ha
 values. Each operation on a handle is sent to all ranks, and each does it on its own ranges. So a
 site has one lease, one vote and one view, and no process holds the whole model.
 
-`placement` says which rank has which elements, `group` runs functions on all ranks, and `tensor`
-has the handle with its operations. `elementwise` makes one command of a whole function. `channels`
-carry the commands, `moves` the values, and `crc` sums up bytes that lie on several ranks.
-`borrowing` gives a rank whole blocks, and `side_channel` carries the ranks' notices to rank 0.
-May import `errors` and `utils`.
+`placement` says which rank has which elements, and moves them. `group` runs functions on all ranks,
+and `tensor` has the handle with its operations. `elementwise` makes one command of a whole
+function. `channels` carry the commands and the ranks' notices, `crc` sums up bytes that lie on
+several ranks, and `borrowing` gives a rank whole blocks.
+
+Imports nothing else of `training`.
 """
 
 from gossamer.training.sharding.borrowing import borrowed

@@ -11,8 +11,8 @@ from operator import xor
 
 from torch import Tensor
 
-from gossamer.core.heartbeat import beat
-from gossamer.core.pieces import host_pieces
+from gossamer.core.process.heartbeat import beat
+from gossamer.core.tensors.values import host_pieces
 from gossamer.training.sharding.group import ShardGroup, on_ranks
 from gossamer.training.sharding.placement import LocalShard
 from gossamer.training.sharding.tensor import ShardedTensor

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.core.tensors import as_one_call
+from gossamer.core.tensors.values import as_one_call
 from gossamer.training.sharding.group import ShardGroup, on_ranks
 from gossamer.training.sharding.placement import LocalShard
 from gossamer.training.sharding.tensor import ShardedTensor

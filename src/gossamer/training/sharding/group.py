@@ -31,14 +31,13 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 import gossamer.errors
-from gossamer.core.cores import use_share_of_cores
-from gossamer.core.forks import private
-from gossamer.core.heartbeat import beat, listening
-from gossamer.core.streams import finish_queued, new_stream, on_stream
+from gossamer.core.process.cores import use_share_of_cores
+from gossamer.core.process.heartbeat import beat, listening
+from gossamer.core.tensors.host_memory import private
+from gossamer.core.tensors.streams import finish_queued, new_stream, on_stream
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.training.sharding.channels import Channel, connect_channels
-from gossamer.training.sharding.moves import move_values
-from gossamer.training.sharding.placement import LocalShard, Placement
+from gossamer.training.sharding.placement import LocalShard, Placement, move_values
 
 TICK_S = 0.5  # idle ranks are called this often: they free memory then, and can leave
 _LAST_TICKS = 10  # a rank that leaves before the first waits so long for more work, such as saving

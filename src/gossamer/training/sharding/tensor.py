@@ -18,8 +18,8 @@ from torch import Tensor
 from torch._ops import OpOverload
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from gossamer.core.host_memory import HUGE_PAGE_BYTES, returned_memory
-from gossamer.core.tensors import raw_bytes
+from gossamer.core.tensors.host_memory import HUGE_PAGE_BYTES, returned_memory
+from gossamer.core.tensors.values import raw_bytes
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.training.sharding.group import (

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Concatenate
 
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE
-from gossamer.core.limits import LOGINS_AT_ONCE
+from gossamer.core.checks import LOGINS_AT_ONCE
 from gossamer.core.units import format_duration
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.rank_launchers import ranks_started_by

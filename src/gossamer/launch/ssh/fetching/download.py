@@ -21,7 +21,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import NamedTuple
 
-from gossamer.core.limits import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
+from gossamer.core.checks import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
 from gossamer.errors import CheckpointError, RunFailed
 from gossamer.launch.ssh.connection import transfer
 from gossamer.launch.ssh.connection.login import ConnectionLost, LoginRefused, shell_on

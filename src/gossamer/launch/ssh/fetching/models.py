@@ -25,8 +25,8 @@ from gossamer.cluster.storage.selection import (
     select_models,
     select_newest,
 )
-from gossamer.core.checkpoint_folders import remove, written_atomically
-from gossamer.core.run_files import (
+from gossamer.core.files.checkpoint_folders import remove, written_atomically
+from gossamer.core.files.run_files import (
     BEST,
     DELIVERED,
     DELIVERED_RECIPE,

@@ -1,4 +1,4 @@
-"""What a run over SSH leaves on its hosts, fetched into its folder: records and files."""
+"""What the nodes of a run over SSH tell of it: how they have ended, and their records."""
 
 import json
 import re
@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from gossamer.cluster.outcome import Ending, Outcome
-from gossamer.core.run_files import DELIVERED, DELIVERED_RECIPE, TAPE
+from gossamer.core.files.run_files import DELIVERED, DELIVERED_RECIPE, TAPE
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh.connection import transfer
 from gossamer.launch.ssh.connection.node import Node, times_since_end_s

@@ -22,7 +22,7 @@ from gossamer.launch.ssh.host.folders import (
 from gossamer.launch.ssh.host.holdings import SUPERSEDED
 
 _BLOCK_BYTES = 512
-# Below a node's folder; see `gossamer.core.run_files`.
+# Below a node's folder; see `gossamer.core.files.run_files`.
 _CHECKPOINTS = "run/worker-*/round-*[0-9]/state.json"
 _MODELS = (_CHECKPOINTS, "run/worker-*/summary.json", "run/delivered/worker-*")
 # Below a worker's folder:

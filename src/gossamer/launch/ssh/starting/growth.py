@@ -6,13 +6,12 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from gossamer.core.files import write_atomically
+from gossamer.core.files.atomic import write_atomically
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.site_file import COORDINATOR_FILE
 from gossamer.launch.ssh import address, keys, tunnels
-from gossamer.launch.ssh import census as fencing
-from gossamer.launch.ssh.census import Census
+from gossamer.launch.ssh.census import Census, fence
 from gossamer.launch.ssh.connection.node import Node, failures_of, on_all, persistently
 from gossamer.launch.ssh.host import code_copy, holdings
 from gossamer.launch.ssh.host_list import Host
@@ -198,7 +197,7 @@ def _prepare_site(folder: Path, record: HostsRecord) -> int:
 def _check(folder: Path, first: Node, new: list[Node]) -> None:
     tools.on_all_downloading(startup.check_host, new)
     for node in new:
-        fencing.fence(first.record, node)
+        fence(first.record, node)
         node.call(holdings.vacate)
     others = [node for node in new if node.host != first.host]
     if first.record.tunnel:

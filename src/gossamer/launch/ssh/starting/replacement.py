@@ -21,8 +21,8 @@ from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.selection import is_whole
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, USER_FILE
-from gossamer.core.checkpoint_folders import STATE, remove
-from gossamer.core.run_files import (
+from gossamer.core.files.checkpoint_folders import STATE, remove
+from gossamer.core.files.run_files import (
     BEST,
     BEST_RECORD,
     DELIVERED,

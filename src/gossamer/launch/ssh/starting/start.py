@@ -8,7 +8,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossamer.core.gc_tuning import large_imports
+from gossamer.core.process.gc_tuning import large_imports
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh import keys

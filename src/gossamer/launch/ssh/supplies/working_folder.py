@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from gossamer.core.files import is_launched_folder
+from gossamer.core.files.atomic import is_launched_folder
 from gossamer.core.units import format_bytes
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.folders import ROOT
