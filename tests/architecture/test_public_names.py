@@ -40,7 +40,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 def test_processes_without_tensors_do_not_import_torch() -> None:
     modules = (
         "cli",  # for help and usage errors
-        "cli.launch_hosts",  # until it has begun to log in
+        "cli.hosts.launch_hosts",  # until it has begun to log in
         "launch.ssh.access",
         "launch.ssh.host.agent",
         "launch.reaper",

@@ -190,11 +190,10 @@ def test_uv_syncs_and_runs_in_the_runs_environment(command: str, site: Path, hom
 
 LOGS_IN = """
 import fcntl, os, termios
-from gossamer.launch.ssh.connection import login as host_keys
 from gossamer.launch.ssh.connection import login
 if os.isatty(0):
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
-with host_keys.asking_about_keys(["gpu"]):
+with login.asking_about_keys(["gpu"]):
     login.Login("gpu", "true", needs_gossamer=False)
 """
 

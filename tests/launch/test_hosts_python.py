@@ -235,7 +235,7 @@ def test_pip_does_not_install_a_package_whose_source_only_uv_knows(
 def test_a_password_in_pips_settings_is_in_no_command_line(no_index: str) -> None:
     places = ["https://me:secret@mirror.invalid/wheels", "/wheels"]
     of_pip = {"PIP_FIND_LINKS": "\n".join(places), "PIP_INDEX_URL": places[0]}
-    options, variables = installation.for_uv(
+    options, variables = installation.sources_for_uv(
         of_pip | {"PIP_NO_INDEX": no_index, "PIP_CONFIG_FILE": os.devnull}
     )
     assert options == ["--no-index"] * int(no_index)

@@ -673,7 +673,7 @@ def test_clean_leaves_the_data_of_a_run_that_stays(work: Path) -> None:
     for run in ("stays", "goes"):
         put(folders.root(), {f"project/data/key/of-{run}/rows": run})
         code_of(run).mkdir(parents=True)
-        code_copy.link_all(code_of(run).parent, {"rows": f"data/key/of-{run}/rows"})
+        code_copy.link_data(code_of(run).parent, {"rows": f"data/key/of-{run}/rows"})
     storage.remove_run("project/goes")
     storage.remove_unused("project", keeps_newest=False)
     assert (code_of("stays") / "rows").read_text() == "stays"

@@ -10,7 +10,7 @@ from pathlib import Path
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.launch.site_file import STORE_FILE
-from gossamer.launch.ssh import census, tunnels
+from gossamer.launch.ssh import tunnels
 from gossamer.launch.ssh.census import fence
 from gossamer.launch.ssh.connection.node import Node, failures_of
 from gossamer.launch.ssh.fetching import results
@@ -26,10 +26,12 @@ from gossamer.runtime.membership.protocol import Status
 
 
 def reached(monitor: Monitor) -> list[Node]:
+    """Return the nodes whose hosts answered when the monitor last looked."""
     return [node for node, state in monitor.states.items() if state != "unreachable"]
 
 
 def how_to_continue(folder: Path) -> str:
+    """Return the line with the command that resumes a run."""
     return f"continue with: {gossamer_command('launch', '--resume', folder)}"
 
 
@@ -66,7 +68,7 @@ def wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:
     if was_stopped and nodes:
         HostsRecord.update(folder, {"was_stopped": True})
     results.end_bill(folder, nodes)
-    census.clear_hosts(folder, nodes)
+    _clear_hosts(folder, nodes)
     known = [node for node in nodes if node.about]
     for failure in failures_of(partial(results.fetch_records, folder), known):
         notify("download_failed", f"logs are missing in {folder}: {failure}")
@@ -94,7 +96,7 @@ def export_model(folder: Path, out: Path, *, is_finished: bool) -> str | None:
     return export_newest(folder, out, record.directory / record.recipe, is_final=is_finished)
 
 
-def clear_hosts(folder: Path, reached: list[Node]) -> None:
+def _clear_hosts(folder: Path, nodes: list[Node]) -> None:
     """At a run's end, remove its keys, and end what former hosts still run.
 
     A notice names the hosts on which that was not possible.
@@ -115,7 +117,7 @@ def clear_hosts(folder: Path, reached: list[Node]) -> None:
             visitor.call_host(holdings.leave, record.remote)
         cleared.add(visitor.host)
 
-    for failure in failures_of(clear_present, reached):
+    for failure in failures_of(clear_present, nodes):
         notify("host_unreachable", failure)
     failures_of(clear_former, [Node(record, host, None) for host in record.former_hosts])
     absent = ", ".join(host for host in record.hosts_with_files if host not in cleared)

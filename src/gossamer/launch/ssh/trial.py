@@ -1,22 +1,52 @@
-"""The measurements of `gossamer plan` on a new run's supplied nodes, and that run's removal."""
+"""The trial of `gossamer plan`: a new run that is supplied, measured and then removed."""
 
+import os
+import tempfile
 import time
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
 
-from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh import link_probe, tunnels
+from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.launch.ssh import keys, link_probe, tunnels
+from gossamer.launch.ssh.connection import login
 from gossamer.launch.ssh.connection.node import Node, failures_of, on_all
 from gossamer.launch.ssh.console import Console
 from gossamer.launch.ssh.host import processes, trials
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.notices import DETAIL_CODES_VARIABLE, notify
+from gossamer.launch.ssh.starting.start import Start
+from gossamer.notices import DETAIL_CODES_VARIABLE, details_to, notify
 from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
 
 _FIGURES = "trial.json"  # in the coordinator's folder
 _POLL_S = 0.5
 _NOTHING_KEPT = "But a plan keeps no log and nothing to resume: mend the cause, and plan again"
 _SUPERSEDED = " expected_time expected_epochs"  # notices; the plan's answer also counts the start
+
+
+@contextmanager
+def supplied(record: HostsRecord, options: dict[str, Any]) -> Iterator[list[Node]]:
+    """Yield the nodes of a new run, as `launch` has them before their start; then remove it."""
+
+    def remove() -> None:
+        if record.remote:
+            _discard(record)
+        keys.remove(folder)
+
+    try:
+        with ExitStack() as stack:
+            stack.enter_context(details_to(Path(os.devnull)))
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()), "plan")
+            stack.callback(remove)
+            start = Start({**options, "out": folder}, list(options.get("changes", ())))
+            stack.enter_context(closing(start))
+            with login.asking_about_keys(record.hosts_with_files):
+                nodes = start.begin(record).nodes
+            _discard_with_logins(nodes)
+            yield nodes
+    except KeyboardInterrupt:
+        raise Interrupted("the measurement has ended; the hosts keep what was installed") from None
 
 
 def measure_links(nodes: list[Node]) -> link_probe.FirstHost:
@@ -61,12 +91,12 @@ def measure_steps(nodes: list[Node]) -> tuple[Trial, float]:
     return trial, max(0.0, time.monotonic() - began_s - trial.elapsed_s)
 
 
-def discard_with_logins(nodes: list[Node]) -> None:
+def _discard_with_logins(nodes: list[Node]) -> None:
     """Have the hosts discard the run if these logins end, as when this process is killed."""
     on_all(lambda node: node.call_host(trials.discard_at_exit, node.record.remote), nodes)
 
 
-def discard(record: HostsRecord) -> None:
+def _discard(record: HostsRecord) -> None:
     """End the run and remove it from its hosts. It logs in anew, as Ctrl-C may spoil a login."""
 
     def discard_on(node: Node) -> None:

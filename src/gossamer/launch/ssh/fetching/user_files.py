@@ -27,7 +27,7 @@ def fetch_outputs(folder: Path, sites: list[Node], download: Download) -> bool:
 
     If any sites have trained to the run's end, only theirs count: one that has left earlier may
     have saved its own older weights. Of files with one name, the first site's counts. See
-    `user_files` for the others.
+    `fetch_missing` for the others.
     """
     finished: list[Node] = []
     fetched: set[str] = set()

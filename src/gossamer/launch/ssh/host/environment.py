@@ -25,7 +25,6 @@ from typing import NotRequired, TypedDict
 from urllib.parse import unquote, urlsplit
 
 from gossamer.launch.ssh.host import code_copy, host_packages, installation
-from gossamer.launch.ssh.host import installation as package_sources
 from gossamer.launch.ssh.host.folders import (
     CODE,
     ENVIRONMENTS,
@@ -228,7 +227,7 @@ def _digest_of(path: Path) -> str:
 
 
 def _build(environment: Path, site: Path, setup: Setup, wheels: Path, by_uv: bool) -> None:
-    variables = os.environ | package_sources.sources_for_pip() | setup["variables"]
+    variables = os.environ | installation.sources_for_pip() | setup["variables"]
     log = SetupLog(site / "setup.log", site / CODE, variables | _activation(environment))
     wheel = wheels / setup["wheel_name"]
     if by_uv:

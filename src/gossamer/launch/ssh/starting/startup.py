@@ -7,8 +7,7 @@ from pathlib import Path
 
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.ssh import address, keys, tunnels
-from gossamer.launch.ssh import census as fencing
-from gossamer.launch.ssh.census import Census
+from gossamer.launch.ssh.census import Census, fence
 from gossamer.launch.ssh.connection.node import Node, failures_of, on_all, persistently
 from gossamer.launch.ssh.host import code_copy, holdings, processes
 from gossamer.launch.ssh.starting import gpu_use
@@ -34,7 +33,7 @@ def take_over(folder: Path, nodes: list[Node], census: Census, *, has_crashed: b
     census.record.is_restarting = has_crashed
     census.record.write(folder)
     for node in nodes:  # in turn, as they may share a host or a home
-        fencing.fence(census.record, node)
+        fence(census.record, node)
     on_all(_end_leftover, census.nodes[1:])  # first, as they need the syncer until they have saved
     on_all(_end_leftover, census.nodes[:1])
     on_all(tunnels.revoke, census.nodes)

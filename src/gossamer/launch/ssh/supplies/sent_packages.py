@@ -18,7 +18,6 @@ from gossamer.launch.ssh.host import project
 from gossamer.launch.ssh.host.folders import PACKAGES, PYTHON, PYTHONS, TOOLS
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.supplies import requirements, tools
-from gossamer.launch.ssh.supplies import tools as host_shell
 from gossamer.launch.ssh.supplies.own_wheel import pip_command
 from gossamer.notices import notify
 
@@ -58,7 +57,7 @@ class _Downloads:
             lacking = [node for node in alike if node not in self._pythons]
             if lacking:
                 made = self._download_python(machine, python)
-                on_all(partial(_send_python, made.name, host_shell.archive_of(made)), lacking)
+                on_all(partial(_send_python, made.name, tools.archive_of(made)), lacking)
             wheels = self._download_wheels(machine, python)
             on_all(partial(persistently, partial(_send_wheels, wheels)), alike)
 
@@ -120,13 +119,13 @@ class _Downloads:
 
 def _send_python(name: str, archive: bytes, node: Node) -> None:
     target = f"{PYTHONS}/{name}"
-    host_shell.send_archive(node, archive, target)
-    host_shell.run_script(node, shlex.join(["ln", "-sfn", target, PYTHON]))
+    tools.send_archive(node, archive, target)
+    tools.run_script(node, shlex.join(["ln", "-sfn", target, PYTHON]))
     node.connect()
 
 
 def _send_wheels(wheels: Path, node: Node) -> None:
-    host_shell.run_script(node, f"mkdir -p {PACKAGES}")
+    tools.run_script(node, f"mkdir -p {PACKAGES}")
     total_bytes = sum(path.stat().st_size for path in wheels.iterdir())
     there = node.beside(node.record, PACKAGES)
     transfer.send(there, wheels, os.curdir, "--checksum", total_bytes=total_bytes)
