@@ -124,7 +124,7 @@ def main(changes: Sequence[str]) -> None:
     # The imports of this file that load PyTorch are late, so that the line above appears at once.
     from gossamer.recipe.loading import dump_recipe, load_recipe, with_changes, with_one_worker
     from gossamer.report.run_folder import RunFolder, claim_next
-    from gossamer.runtime.measure.verdict import lines_in
+    from gossamer.runtime.performance.verdict import lines_in
 
     recipe = load_recipe(RECIPE, changes)
     if recipe.train.workers <= KILLED_WORKER:

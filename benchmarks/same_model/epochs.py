@@ -4,8 +4,9 @@
     python benchmarks/same_model/epochs.py sweep
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/epochs.py held-out
 
-`fit` prints the constants of `gossamer.runtime.measure.epoch_factor`, and `sweep` the plan for each
-run of the fit; neither trains. `held-out` trains ten jobs on other tasks, unless they are stored.
+`fit` prints the constants of `gossamer.runtime.performance.epoch_factor`, and `sweep` the plan for
+each run of the fit; neither trains. `held-out` trains ten jobs on other tasks, unless they are
+stored.
 
 A true factor is *searched* with longer runs. Where these are missing it is *inferred*, and marked
 with ~: it is the factor by which one machine could shorten its run and still have the sites' loss.
@@ -34,7 +35,7 @@ from time_to_loss import time_to_loss
 from gossamer.comm.mixing import costs
 from gossamer.core.units import Range, format_factors
 from gossamer.lab.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
-from gossamer.runtime.measure.epoch_factor import Extent, Fit, Kind, MergePattern
+from gossamer.runtime.performance.epoch_factor import Extent, Fit, Kind, MergePattern
 from tasks import QUICK, TASKS, VOCABULARY, WIDE
 
 FITTED_TASKS = (*WIDE, *QUICK, *VOCABULARY, "pythia_lora_16")

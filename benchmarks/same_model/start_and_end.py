@@ -21,11 +21,11 @@ from gossamer.comm.codec.kernels import load_kernels
 from gossamer.comm.context import Round
 from gossamer.core.files.run_files import EMA_STEPS
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.shared_start import share_start
-from gossamer.runtime.transfer.best_model import share_best
-from gossamer.runtime.transfer.final_ema import average_ema
-from gossamer.runtime.transfer.final_group import FinalGroup
-from gossamer.runtime.transfer.final_tensors import FinalTensor
+from gossamer.runtime.ending.best_model import share_best
+from gossamer.runtime.ending.final_ema import average_ema
+from gossamer.runtime.ending.final_group import FinalGroup
+from gossamer.runtime.ending.final_tensors import FinalTensor
+from gossamer.runtime.transfer.shared_start import share_start
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 from harnesses.simulated_workers import run_workers

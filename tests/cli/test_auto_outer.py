@@ -19,7 +19,7 @@ from gossamer.launch.program_recipe import of_user_loops
 from gossamer.outer.rule import outer_rule, outer_values_in
 from gossamer.recipe.loading import load_recipe, variant, with_changes
 from gossamer.report.run_folder import RunFolder
-from gossamer.runtime.measure.overshoot import overshoot_warning
+from gossamer.runtime.measure.rising_loss import overshoot_warning
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from harnesses.command_line import Outcome
 from harnesses.joining import coordinator, own_worker

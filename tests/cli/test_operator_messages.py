@@ -15,14 +15,15 @@ from gossamer.launch.ssh.record import HostsRecord
 from gossamer.methods import METHODS
 from gossamer.methods.base import Method
 from gossamer.recipe.loading import load_recipe
-from gossamer.runtime.measure.remedies import Facts, remedy_for
 from gossamer.runtime.membership import persistence
-from gossamer.runtime.membership.drain import drain
-from gossamer.runtime.membership.protocol import ModelSize, Rollback
+from gossamer.runtime.membership.protocol import Rollback
 from gossamer.runtime.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.stops import drain
 from gossamer.runtime.membership.views import note_of
-from gossamer.runtime.remedies import setup_of
+from gossamer.runtime.performance.causes import Facts, remedy_for
+from gossamer.runtime.performance.costs import ModelSize
+from gossamer.runtime.performance.remedies import setup_of
 from harnesses.command_line import RECIPE
 from harnesses.relays import closed_address
 from membership.test_accounts import report

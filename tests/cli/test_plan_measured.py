@@ -21,8 +21,7 @@ from gossamer.lab.plan.measured import (
 from gossamer.launch.ssh.connection.node import nodes_of
 from gossamer.launch.ssh.host import code_copy, folders, storage, trials
 from gossamer.launch.ssh.options import record_of
-from gossamer.runtime.measure.alone import TimeAlone
-from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
+from gossamer.runtime.performance.alone import TRIAL_VARIABLE, TimeAlone, Trial
 from harnesses.ssh_hosts import put
 from harnesses.written_commands import understand
 

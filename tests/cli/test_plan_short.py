@@ -10,7 +10,7 @@ import pytest
 
 from gossamer.lab.plan import by_steps
 from gossamer.lab.plan.data_parallel import fastest_power_sgd
-from gossamer.runtime.measure.epoch_factor import Fit
+from gossamer.runtime.performance.epoch_factor import Fit
 from harnesses.written_commands import understand
 
 JOB = ("plan", "--parameters=8B", "--steps=300", "--step-time=4s", "--gpus=8")
@@ -86,7 +86,7 @@ def test_hosts_with_few_cores_share_them_with_gossamer(gossamer: Any) -> None:
 
 
 def test_the_advice_names_each_kind_if_the_factors_differ(gossamer: Any, monkeypatch) -> None:
-    monkeypatch.setattr("gossamer.runtime.measure.epoch_factor.FIT", Fit(0.5, 1, 0, 0, 0))
+    monkeypatch.setattr("gossamer.runtime.performance.epoch_factor.FIT", Fit(0.5, 1, 0, 0, 0))
     assert "1.5 (fine-tuning) or 2.0 (from scratch)" in gossamer(*HEADLINE).out
 
 
@@ -107,7 +107,7 @@ def test_fewer_sites_are_named_unless_all_are_clearly_sooner(
     gossamer: Any, monkeypatch: pytest.MonkeyPatch, excess: float, outcome: str | None
 ) -> None:
     only_with_four = Fit(excess, excess, by_sites=9, by_interval=0, by_size=0)
-    monkeypatch.setattr("gossamer.runtime.measure.epoch_factor.FIT", only_with_four)
+    monkeypatch.setattr("gossamer.runtime.performance.epoch_factor.FIT", only_with_four)
     links = [f"--link={rate}Gbit/s" for rate in (1, 2, 1, 2)]
     fewer = gossamer(*JOB, "--hosts=4", *links, "--json").json["same_loss"][0]["fewer"]
     assert (fewer and fewer["outcome"]) == outcome

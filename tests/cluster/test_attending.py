@@ -17,7 +17,7 @@ from gossamer import cli
 from gossamer.cluster.site_name import site_name
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.errors import Interrupted
-from gossamer.runtime.membership.drain import LONG_ROUND_S
+from gossamer.runtime.membership.stops import LONG_ROUND_S
 from harnesses import launching
 from harnesses.joining import coordinator
 from harnesses.polling import wait_until

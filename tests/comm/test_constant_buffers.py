@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import mix_buffers
-from gossamer.runtime.transfer.final_average import average_replicas
+from gossamer.runtime.ending.final_average import average_replicas
 from gossamer.sim.network.links import Network
 from harnesses.simulated_workers import Outcome, run_workers
 

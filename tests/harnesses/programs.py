@@ -66,7 +66,7 @@ from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.membership.protocol import Entry, ProgressReport
 from gossamer.runtime.membership.spec import KEEPALIVE_S, SharedSettings
-from gossamer.runtime.state_transfer import digest
+from gossamer.runtime.transfer.donor import digest
 from gossamer.tasks.toy import TinyMLP
 from gossamer.testing.namespaces import enter_namespace
 from gossamer.training.replica import Replica

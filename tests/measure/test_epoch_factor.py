@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from gossamer.runtime.measure.epoch_factor import (
+from gossamer.runtime.performance.epoch_factor import (
     FIT,
     KINDS,
     Fit,

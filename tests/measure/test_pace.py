@@ -6,7 +6,7 @@ import pytest
 from rich.progress import Progress
 
 from gossamer.report.progress import _TimeLeftColumn
-from gossamer.runtime.measure.pace import Pace
+from gossamer.runtime.performance.pace import Pace
 
 
 def estimates(seconds: Iterable[float], num_steps: int = 1000) -> dict[int, float]:

@@ -2,7 +2,7 @@
 
 import math
 
-from gossamer.runtime.measure.recent_loss import RecentLoss
+from gossamer.runtime.progress import RecentLoss
 
 
 def test_it_is_the_mean_of_the_last_ten_steps_or_a_few_more() -> None:

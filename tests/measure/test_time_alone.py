@@ -5,9 +5,17 @@ from typing import NamedTuple
 import pytest
 
 from gossamer.report.tables import table_cells
-from gossamer.runtime.measure.costs import Bill, RunCosts, Setup, SiteCosts, Span, Tally, Workload
-from gossamer.runtime.measure.pauses import LoopPauses
-from gossamer.runtime.measure.verdict import Verdict, verdict_of
+from gossamer.runtime.performance.costs import (
+    Bill,
+    RunCosts,
+    Setup,
+    SiteCosts,
+    Span,
+    Tally,
+    Workload,
+)
+from gossamer.runtime.performance.verdict import Verdict, verdict_of
+from gossamer.runtime.progress import LoopPauses
 
 EPOCHS, EPOCH_EXAMPLES, BATCH, SITES = 3, 1600, 16, 2
 EXAMPLES = EPOCHS * EPOCH_EXAMPLES

@@ -2,8 +2,7 @@
 
 import json
 
-from gossamer.runtime.membership.goodput import Accounts
-from gossamer.runtime.membership.protocol import Effort, SiteTime
+from gossamer.runtime.performance.goodput import Accounts, Effort, SiteTime
 
 SYNCERS = range(2, 3)
 

@@ -4,10 +4,10 @@ import json
 from typing import Any
 
 from gossamer.runtime.membership import persistence
-from gossamer.runtime.membership.early_end import note_report
 from gossamer.runtime.membership.protocol import Report
 from gossamer.runtime.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.stops import note_end_report
 from gossamer.runtime.membership.views import view_of
 
 PLAN, RUN = RunSpec(3, 100, SharedSettings()), "a" * 32
@@ -19,7 +19,7 @@ def report(membership: Membership, worker: int, index: int, **more: Any) -> obje
         progress=index, **more,
     )  # fmt: skip
     membership.report(message, 0.0)
-    return note_report(membership, message)
+    return note_end_report(membership, message)
 
 
 def restarted(membership: Membership) -> Membership:

@@ -3,8 +3,8 @@
 import pytest
 
 from gossamer.errors import ConfigError
-from gossamer.runtime.membership.length import rounds_for
 from gossamer.runtime.membership.protocol import Length, Reached
+from gossamer.runtime.membership.spec import rounds_for
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.errors import ConfigError
-from gossamer.runtime.membership.drain import drain, is_drained
+from gossamer.runtime.membership.donors import choose_donor
 from gossamer.runtime.membership.member_log import MemberLog
 from gossamer.runtime.membership.persistence import dump, load, rebuild
 from gossamer.runtime.membership.protocol import (
@@ -22,10 +22,11 @@ from gossamer.runtime.membership.protocol import (
     Report,
     WatchRequest,
 )
-from gossamer.runtime.membership.records import MemberRecord, choose_donor, choose_round
+from gossamer.runtime.membership.records import MemberRecord, choose_round
 from gossamer.runtime.membership.settings import FoundingSettings
 from gossamer.runtime.membership.spec import KEEPALIVE_S, EventRefused, RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.stops import drain, is_drained
 from gossamer.runtime.membership.views import note_of, status_of, view_of
 
 RUN = "0" * 32

@@ -12,13 +12,14 @@ from gossamer.cluster.coordinator.admission import check_growth
 from gossamer.errors import ConfigError
 from gossamer.methods import DecoupledDiLoCo, GASLoC, LocalSGD, Method
 from gossamer.methods.auto_outer import resolve_outer
-from gossamer.runtime.membership.drain import drain
-from gossamer.runtime.membership.futile_wait import FutileWait, is_futile, patience_s
 from gossamer.runtime.membership.persistence import begun, dump, take_lineage
-from gossamer.runtime.membership.protocol import Effort, Series, encode
+from gossamer.runtime.membership.protocol import Series, encode
+from gossamer.runtime.membership.rollback import FutileWait, is_futile, patience_s
 from gossamer.runtime.membership.spec import EventRefused
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.stops import drain
 from gossamer.runtime.membership.views import note_of, status_of, view_of
+from gossamer.runtime.performance.goodput import Effort
 from harnesses.tiers import scheduled
 
 RETIRE_S, START_S = 100.0, 10.0

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from gossamer.runtime.membership import persistence
+from gossamer.runtime.membership.ownership import Candidate, reassigned, relative_rates
 from gossamer.runtime.membership.protocol import JoinRequest, PairRate, Report, Saving, WatchRequest
-from gossamer.runtime.membership.shares import Candidate, reassigned, relative_rates
 from gossamer.runtime.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
 from gossamer.runtime.membership.views import note_of, view_of

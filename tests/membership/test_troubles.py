@@ -10,9 +10,9 @@ from gossamer.cluster.progress_lines import ProgressLines, ProgressPoint
 from gossamer.cluster.site_name import NAME_VARIABLE, give_name, site_name
 from gossamer.errors import ConfigError
 from gossamer.report.site_table import site_rows
-from gossamer.runtime.membership.drain import drain
 from gossamer.runtime.membership.persistence import rebuild
 from gossamer.runtime.membership.protocol import Busy, JoinRequest, Trouble
+from gossamer.runtime.membership.stops import drain
 from gossamer.runtime.membership.troubles import TroubleWatch
 from gossamer.runtime.membership.views import note_of, status_of, view_of
 

@@ -5,13 +5,12 @@ from typing import Any
 
 import pytest
 
-from gossamer.runtime.measure.costs import RunCosts, Tally, Workload
-from gossamer.runtime.measure.verdict import Verdict, verdict_of
-from gossamer.runtime.membership.goodput import Accounts
 from gossamer.runtime.membership.persistence import dump, take_lineage
-from gossamer.runtime.membership.protocol import Effort
 from gossamer.runtime.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.performance.costs import RunCosts, Tally, Workload
+from gossamer.runtime.performance.goodput import Accounts, Effort
+from gossamer.runtime.performance.verdict import Verdict, verdict_of
 
 STEPS, BATCH = 100, 8
 

@@ -10,8 +10,8 @@ from gossamer.errors import ConfigError
 from gossamer.methods import Method, build_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.recipe.loading import load_recipe, split_method, variant, with_changes
-from gossamer.runtime.membership.protocol import ModelSize
-from gossamer.runtime.remedies import Load, cycle_bytes, for_merges, traffic_line
+from gossamer.runtime.performance.costs import ModelSize
+from gossamer.runtime.performance.remedies import Load, cycle_bytes, for_merges, traffic_line
 from gossamer.tasks.toy import TinyMLP
 
 LARGE = ModelSize(numel=10**9, num_bytes=4e9)

@@ -15,7 +15,7 @@ from gossamer.core.metrics import OVERWRITTEN_STEPS
 from gossamer.decoupled.storage.update_log import UpdateLog
 from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.runtime.membership.settings import FoundingSettings
-from gossamer.runtime.syncer_link import SyncerLink
+from gossamer.runtime.transfer.syncer_link import SyncerLink
 from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
 from gossamer.sim.simulate import simulate
 from gossamer.sim.update_store import SimUpdateStore

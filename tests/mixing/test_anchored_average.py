@@ -12,7 +12,7 @@ from gossamer.cluster.export import read_average
 from gossamer.cluster.storage.results import write_final
 from gossamer.comm.mixing.anchored_average import final_model
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.runtime.transfer.final_average import average_replicas
+from gossamer.runtime.ending.final_average import average_replicas
 from gossamer.sim.faults.settings import Faults, SlowPhase
 from gossamer.tasks.toy import TinyMLP
 from harnesses.final_models import CASES, Case, learner

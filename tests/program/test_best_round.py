@@ -16,7 +16,7 @@ from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.storage import remote
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.errors import RunFailed
-from gossamer.runtime.measure.overshoot import overshoot_warning
+from gossamer.runtime.measure.rising_loss import overshoot_warning
 from gossamer.runtime.membership.lineage import ALL_SITES
 from gossamer.runtime.membership.protocol import BestRound, BestVerdict
 from harnesses.command_line import folder, gossamer

@@ -23,7 +23,7 @@ from gossamer.decoupled.merge_watch import Unmerged
 from gossamer.methods import Method
 from gossamer.program.engine.evaluation import sums_of
 from gossamer.report.exporting import export_selected
-from gossamer.runtime.measure.sketches import sketch_parameters
+from gossamer.runtime.measure.consensus import sketch_parameters
 from gossamer.runtime.membership.lineage import Retention
 from gossamer.runtime.membership.protocol import BestRound
 from harnesses.joining import PATIENCE_S, with_syncers

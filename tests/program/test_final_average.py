@@ -18,9 +18,9 @@ from gossamer.comm.context import Context
 from gossamer.comm.tags import STATE_KINDS, Tag
 from gossamer.errors import LinkFailed, RunFailed
 from gossamer.methods import Method, build_method
-from gossamer.runtime import model_agreement
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.transfer.final_average import average_replicas
+from gossamer.runtime.ending import model_agreement
+from gossamer.runtime.ending.final_average import average_replicas
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
 

@@ -14,7 +14,7 @@ from gossamer.cluster.process import step_timer
 from gossamer.report.followed import read_runs
 from gossamer.report.page import Page
 from gossamer.report.records import whole_runs
-from gossamer.runtime.measure.verdict import Verdict
+from gossamer.runtime.performance.verdict import Verdict
 from harnesses.joining import coordinator
 
 EXAMPLES, BATCH = 102, 4

@@ -14,7 +14,7 @@ from gossamer.program.projections.pruning import ZeroMasks
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.write_checks import OverwriteCheck
 from gossamer.report.exporting import export_run
-from gossamer.runtime.transfer import held_zeros
+from gossamer.runtime.ending import held_zeros
 
 WIDTH = 12
 DILOCO = gm.DiLoCo(inner_steps=6)

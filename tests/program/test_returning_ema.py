@@ -16,8 +16,8 @@ from gossamer.core.files.checkpoint_folders import complete
 from gossamer.methods import RECOMMENDED
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.ema import Ema
-from gossamer.runtime import syncer_link
-from gossamer.runtime.remainder import remainder_of
+from gossamer.runtime.transfer import syncer_link
+from gossamer.runtime.transfer.syncer_link import remainder_of
 from harnesses.joining import with_syncers
 
 pytestmark = pytest.mark.extended

@@ -14,8 +14,8 @@ from gossamer.cluster.process import worker
 from gossamer.cluster.process.checkpointer import Checkpointer
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.program.state.parameters import UserParameters
-from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard import updates
+from gossamer.runtime.transfer.donor import Donor
 from harnesses.joining import coordinator_and_syncers
 from harnesses.polling import wait_until
 

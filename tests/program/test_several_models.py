@@ -236,7 +236,7 @@ def test_learners_end_with_the_emas_that_had_the_most_updates(tmp_path: Path) ->
 @pytest.mark.extended
 def test_all_ranks_of_a_site_end_with_the_runs_ema(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setattr(
-        "gossamer.runtime.transfer.final_tensors.FEW_VALUES", 0
+        "gossamer.runtime.ending.final_tensors.FEW_VALUES", 0
     )  # as a rounded difference
     results = at_two_sites(tmp_path, DILOCO, with_ema, ranks=2)
     expected = (ema_of(results[0][1]) + ema_of(results[1][1])) / 2

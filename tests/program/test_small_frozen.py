@@ -21,8 +21,8 @@ from gossamer.cluster.adapters import not_in_base_files
 from gossamer.errors import ConfigError
 from gossamer.program.ending.saving import save_user_model
 from gossamer.program.state.models import tensors_to_save
-from gossamer.runtime.identity import small_frozen
-from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
+from gossamer.runtime.identity import description
+from gossamer.runtime.identity.description import likely_to_differ, small_differences
 from harnesses.engines import engine_of
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers, with_syncers
 from harnesses.notices import Notices
@@ -70,7 +70,7 @@ def test_only_a_small_part_of_a_model_may_differ(monkeypatch: pytest.MonkeyPatch
     assert small_differences(about(classifier(head=1).bfloat16()), own, 20) == []
     assert small_differences(about(classifier(head=2, base=2)), own, 20) == []
     assert small_differences({"values": None}, own, 20) == []
-    monkeypatch.setattr(small_frozen, "VALUES_MAX", 19)
+    monkeypatch.setattr(description, "VALUES_MAX", 19)
     assert small_differences(about(classifier(head=2)), own, 20) == []
 
 

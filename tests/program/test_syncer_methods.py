@@ -22,8 +22,8 @@ from gossamer.cluster.process import user_learners
 from gossamer.cluster.process.syncer_model import check_room
 from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.methods import Method
-from gossamer.runtime import syncer_start
-from gossamer.runtime.syncer_start import decode_layout, encode_layout
+from gossamer.runtime.transfer import syncer_start
+from gossamer.runtime.transfer.syncer_start import decode_layout, encode_layout
 from gossamer.training.layout import ParameterLayout, Slot
 from harnesses.joining import PATIENCE_S, with_syncers
 from harnesses.polling import wait_until

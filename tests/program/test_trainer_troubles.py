@@ -27,8 +27,8 @@ from gossamer.integrations.hugging_face.best_checkpoint import is_seen_by_all
 from gossamer.launch.tracebacks import lasting_exception
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.trainer_best import SKIPPED_MAX, StoredBest
+from gossamer.runtime.ending.best_model import BestHistory, SavedBest
 from gossamer.runtime.guard import judge, updates
-from gossamer.runtime.transfer.best_model import BestHistory, SavedBest
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
 

@@ -24,10 +24,10 @@ from gossamer.launch.program_session import stopped_run
 from gossamer.recipe.loading import dump_recipe, load_recipe, variant
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.identity.description import frozen_names
-from gossamer.runtime.measure.verdict import lines_in
 from gossamer.runtime.membership.persistence import dump
 from gossamer.runtime.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.performance.verdict import lines_in
 from gossamer.stored.checkpoints import VERSION, has_other_cut, open_checkpoint
 from gossamer.stored.programs import open_order
 from gossamer.stored.runs import RECIPE_HEADING

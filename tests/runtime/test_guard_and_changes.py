@@ -10,7 +10,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.methods import METHODS
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
-from gossamer.runtime.guard.trial import Trial
+from gossamer.runtime.guard.history import Trial
 from gossamer.sim.faults import Faults, WildUpdate
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.decoupled.messages import Weights
-from gossamer.runtime.shared_start import share_start
-from gossamer.runtime.transfer.pieces import tensor_pieces
+from gossamer.runtime.transfer.fetch import tensor_pieces
+from gossamer.runtime.transfer.shared_start import share_start
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
 from harnesses.simulated_workers import run_workers
@@ -78,7 +78,7 @@ def test_a_long_start_names_the_seed_at_both_ends() -> None:
 
 
 def test_a_large_tensor_travels_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.runtime.transfer.pieces.PIECE_VALUES", 3)
+    monkeypatch.setattr("gossamer.runtime.transfer.fetch.PIECE_VALUES", 3)
     ledger, _ = started(torch._foreach_neg_)
     num_pieces = sum(-(-size // 3) for size in SIZES)
     assert ledger.total(kind=Weights.kind) == 4 * sum(SIZES) + HEADER_BYTES * num_pieces

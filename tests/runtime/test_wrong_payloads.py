@@ -27,7 +27,7 @@ from gossamer.errors import CollectiveFailed, PayloadCorrupt
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, DiLoCo, Method
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.measure.settings import Measure
-from gossamer.runtime.state_transfer import Donation, accept
+from gossamer.runtime.transfer.donor import Donation, accept
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate

@@ -7,7 +7,7 @@ import pytest
 
 from gossamer.decoupled.messages import Metadata
 from gossamer.methods import RECOMMENDED
-from gossamer.runtime.remainder import NewestRemainder
+from gossamer.runtime.transfer.syncer_link import NewestRemainder
 from gossamer.sim import syncers
 from gossamer.sim.faults.settings import Faults
 from harnesses.model_plans import Marks, Trial, marking, random_plan

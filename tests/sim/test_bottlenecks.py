@@ -9,9 +9,9 @@ import pytest
 from gossamer.core.metrics import LINK_SHORTFALL
 from gossamer.lab.plan.model import planned_model
 from gossamer.methods import build_method
-from gossamer.runtime.bottlenecks import BottleneckWatch
 from gossamer.runtime.measure.settings import Measure
-from gossamer.runtime.membership.protocol import ModelSize
+from gossamer.runtime.performance.bottlenecks import BottleneckWatch
+from gossamer.runtime.performance.costs import ModelSize
 from gossamer.runtime.progress import Progress
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults

@@ -14,8 +14,9 @@ from gossamer.decoupled.codec_costs import costs_with
 from gossamer.lab.plan.estimate import estimate
 from gossamer.lab.plan.model import planned_model
 from gossamer.lab.plan.question import build_question
-from gossamer.runtime.bottlenecks import PERIODS, BottleneckWatch
-from gossamer.runtime.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
+from gossamer.runtime.membership.protocol import Report
+from gossamer.runtime.performance.bottlenecks import PERIODS, BottleneckWatch
+from gossamer.runtime.performance.costs import ArithmeticTime, ModelSize, RoundSums
 from harnesses.listeners import Advice
 
 SIZE = 2_000_000_000

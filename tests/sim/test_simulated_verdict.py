@@ -8,7 +8,7 @@ import pytest
 from gossamer.lab.plan.model import planned_model
 from gossamer.methods import DiLoCo, build_method
 from gossamer.runtime.measure.settings import Measure
-from gossamer.runtime.measure.verdict import Verdict
+from gossamer.runtime.performance.verdict import Verdict
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

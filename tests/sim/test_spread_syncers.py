@@ -7,8 +7,8 @@ import pytest
 
 from gossamer.errors import ConfigError
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.runtime.membership.protocol import ModelSize
-from gossamer.runtime.remedies import traffic_line
+from gossamer.runtime.performance.costs import ModelSize
+from gossamer.runtime.performance.remedies import traffic_line
 from gossamer.sim.clock import VirtualLoop
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.schedule import FaultPlan

@@ -12,8 +12,8 @@ import gossamer as gm
 from gossamer.comm.tasks import in_background
 from gossamer.decoupled.messages import Weights, send
 from gossamer.errors import TimedOut
+from gossamer.runtime.ending.model_agreement import FinalUpdates
 from gossamer.runtime.transfer.fetch import Fetcher, serve
-from gossamer.runtime.transfer.final_weights import FinalUpdates
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import gather
 from harnesses.simulated_workers import run_workers

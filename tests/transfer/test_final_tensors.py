@@ -12,15 +12,15 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.core.files.run_files import EMA_STEPS
-from gossamer.runtime.transfer import final_tensors
-from gossamer.runtime.transfer.best_model import (
+from gossamer.runtime.ending import final_tensors
+from gossamer.runtime.ending.best_model import (
     BestHistory,
     SavedBest,
     find_lost_best,
     share_best,
     share_first,
 )
-from gossamer.runtime.transfer.final_average import average_replicas
+from gossamer.runtime.ending.final_average import average_replicas
 from gossamer.sim.faults.settings import CrashAt, Faults
 from harnesses.simulated_workers import run_workers
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def print_verdict(summary: Mapping[str, Any]) -> None:
     """Print the verdict in a summary as a command's result."""
-    from gossamer.runtime.measure.verdict import lines_in
+    from gossamer.runtime.performance.verdict import lines_in
 
     for line in lines_in(summary):
         typer.echo(printable(line))

@@ -322,7 +322,7 @@ def _launch_recipe(
     from gossamer.cluster.storage.best_record import BestRecord
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.tables import comparison_table, stdout_console
-    from gossamer.runtime.measure.overshoot import overshoot_warning
+    from gossamer.runtime.measure.rising_loss import overshoot_warning
 
     note = unplayed(plan.recipe)
     if note is not None:

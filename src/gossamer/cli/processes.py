@@ -59,7 +59,8 @@ if TYPE_CHECKING:
     from gossamer.cluster.process.base import Events, Process
     from gossamer.cluster.settings import CoordinatorSettings
     from gossamer.recipe.loading import Recipe
-    from gossamer.runtime.membership.protocol import Role, Status
+    from gossamer.runtime.membership.protocol import Status
+    from gossamer.runtime.message_base import Role
 
 LOG_TIME = "%Y-%m-%d %H:%M:%S"
 # Events that come all the time. The progress lines and `gossamer status` have their figures.

@@ -18,7 +18,7 @@ from gossamer.core.units import format_duration
 from gossamer.errors import ConfigError
 from gossamer.lab.experiments.pool import print_findings
 from gossamer.notices import notify
-from gossamer.runtime.measure.pace import Pace
+from gossamer.runtime.performance.pace import Pace
 
 if TYPE_CHECKING:
     from gossamer.lab.reproduce.findings import Findings, Order, PublishedTable

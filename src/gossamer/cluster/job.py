@@ -16,13 +16,13 @@ from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.core.files.run_files import FINAL
 from gossamer.core.introspection import implements
 from gossamer.methods.base import Method, training_of
-from gossamer.runtime.data_balance import DatasetSize
-from gossamer.runtime.measure.costs import Tally, Workload
+from gossamer.runtime.measure.data_balance import DatasetSize
 from gossamer.runtime.membership.protocol import OwnData, View
 from gossamer.runtime.membership.settings import Interval
 from gossamer.runtime.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.runtime.memory import free_bytes, plan_memory
-from gossamer.runtime.workload import recipe_workload
+from gossamer.runtime.performance.costs import Tally, Workload
+from gossamer.runtime.performance.workload import recipe_workload
 from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica, TrainReport

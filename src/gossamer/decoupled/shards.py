@@ -2,7 +2,7 @@
 
 `ByFragment`: each merges fragments of its own, of which it alone has the state, from all learners.
 A single syncer merges all of them. Among spread syncers they move
-(`gossamer.runtime.membership.shares`).
+(`gossamer.runtime.membership.ownership`).
 
 `ByLearner`: each is at the site of learners of its own, and all hold copies of the whole state.
 Each fragment has a syncer in charge, which gathers outer gradients from the others, merges them and

@@ -23,9 +23,9 @@ from gossamer.recipe.loading import Recipe, RunSettings
 from gossamer.report.progress import Display
 from gossamer.report.records import Record, differing_settings, read_records, table_rows, whole_runs
 from gossamer.report.run_folder import FolderListener, RunFolder, how_to_resume
-from gossamer.runtime import data_balance
+from gossamer.runtime.measure import data_balance
 from gossamer.runtime.measure.settings import Measure
-from gossamer.runtime.measure.verdict import lines_in
+from gossamer.runtime.performance.verdict import lines_in
 from gossamer.sim import simulate as simulator
 from gossamer.sim.checkpoint import saved_history
 from gossamer.sim.compute import Timing

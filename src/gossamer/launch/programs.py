@@ -24,7 +24,8 @@ from gossamer.notices import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from gossamer.runtime.membership.protocol import ProgramFingerprint, Role
+    from gossamer.runtime.membership.protocol import ProgramFingerprint
+    from gossamer.runtime.message_base import Role
 
 
 NOT_ATTACHED = (

@@ -44,8 +44,8 @@ from gossamer.runtime.measure.replicas import (
     sha256_of,
 )
 from gossamer.runtime.membership.lineage import restrict, series_of
-from gossamer.runtime.membership.protocol import Role
 from gossamer.runtime.memory import free_bytes
+from gossamer.runtime.message_base import Role
 from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout

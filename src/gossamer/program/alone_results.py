@@ -31,8 +31,8 @@ from gossamer.program.ranks.site import named_parameters
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.models import tensors_to_save
 from gossamer.program.zero.parameters import is_partitioned, partitioned_state
-from gossamer.runtime.measure.overshoot import overshoot_warning
 from gossamer.runtime.measure.pooled import Sums
+from gossamer.runtime.measure.rising_loss import overshoot_warning
 from gossamer.runtime.membership.protocol import HeldOutLoss
 
 ALONE = "alone"  # the summary's method; also the folder, if a distributed run uses worker 0's

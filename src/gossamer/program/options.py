@@ -32,9 +32,10 @@ from gossamer.program.events import ListenerThread
 from gossamer.program.projections.bounds import ProjectSetting
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.parameters import MasterWeights
-from gossamer.runtime.membership.protocol import LONGEST_BUSY_S, Message, RunSettings
+from gossamer.runtime.membership.protocol import LONGEST_BUSY_S, RunSettings
 from gossamer.runtime.membership.settings import Interval, StateOn, parse_interval
 from gossamer.runtime.membership.spec import Moments, SharedSettings
+from gossamer.runtime.message_base import Message
 from gossamer.training.settings import Training
 
 NEEDS_ADDRESS = (

@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field
 
 from gossamer.core.files.atomic import write_atomically
 from gossamer.notices import notify
-from gossamer.runtime.measure.costs import Bill, Span
+from gossamer.runtime.performance.costs import Bill, Span
 
 BILL_FILE = "bill.json"
 

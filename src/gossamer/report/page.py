@@ -45,7 +45,7 @@ from gossamer.report.site_table import SITE_HEADINGS
 from gossamer.report.swept import swept_settings
 from gossamer.report.tables import remarks, table_cells
 from gossamer.report.time_left import RunStanding
-from gossamer.runtime import data_balance
+from gossamer.runtime.measure import data_balance
 
 _FAULTS_SHOWN = 200
 _MATRIX_MAX = 32  # processes in a table of all their pairs

@@ -26,7 +26,7 @@ from gossamer.core.shell import printable
 from gossamer.core.terminal import PlainConsole
 from gossamer.core.units import format_duration
 from gossamer.notices import notify
-from gossamer.runtime.measure.pace import Pace
+from gossamer.runtime.performance.pace import Pace
 
 QUIET_S = 2.0  # shorter work shows no progress
 LINE_EVERY_S = 10.0  # between plain lines where stderr is no terminal

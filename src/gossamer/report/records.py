@@ -34,7 +34,7 @@ from gossamer.report.over_seeds import over_seeds
 from gossamer.report.pair_rates import Pair, pairs_of_events
 from gossamer.report.run_folder import RunFolder, read_json_object
 from gossamer.runtime.measure.pooled import rounds_of
-from gossamer.runtime.measure.verdict import answer_in, lines_in
+from gossamer.runtime.performance.verdict import answer_in, lines_in
 
 Event = Mapping[str, Any]
 

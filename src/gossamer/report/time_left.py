@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from gossamer.core.units import format_duration
-from gossamer.runtime.measure.pace import Pace
+from gossamer.runtime.performance.pace import Pace
 
 if TYPE_CHECKING:
     from gossamer.report.history import RunHistory

@@ -1,14 +1,15 @@
-"""The parts of a worker that the simulator and the cluster runtime share.
+"""The parts of a run that the simulator and the cluster runtime share.
 
-- `context`: the one implementation of `Context`, which is all that a method sees.
-- `participant`, `worker`: joining a run, running the method, and joining again after an eviction.
-- `donor`, `state_transfer`: how a joiner gets its state from a running worker.
-- `syncer_link`, `remainder`: how it starts from the syncers; `syncer_start`: how a syncer starts.
-- `model_agreement`: how the workers agree on one model at the end.
-- `identity`: whether two processes, or a process and a checkpoint, have the same model.
-- `mailbox`, `letterbox`, `patience`: received messages and letters, and the waits for them.
-- `interfaces`, `transport`: what a runtime must supply.
-- `progress`, `peers`, `memory`: a worker's reported progress, its peers, and its memory plan.
+- `context`: the one implementation of `Context`, which is all that a method sees. Start here.
+- `interfaces`, `messaging`: what a runtime must supply; received messages, and the waits for them.
+- `participant`, `worker`, `progress`: joining a run, running the method, and reporting on it.
+- `transfer`, `identity`: how a process gets its first state, and whether two have the same model.
+- `guard`, `advice`: outliers among the updates, and mistakes in a user's own method.
+- `ending`: how the workers agree on one model.
+- `membership`, `order`: the coordinator's decisions about members and about data; `message_base`
+  is the base of its messages.
+- `measure`, `performance`: the replicas' losses and disagreement; the run's pace and verdict.
+- `memory`, `host_budget`, `default_syncers`, `compiling`: what is settled before a run trains.
 
-May import `membership`, `methods` and the layers below them; never `sim` or `cluster`.
+May import `methods` and the layers below it; never `sim` or `cluster`.
 """

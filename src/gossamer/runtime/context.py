@@ -60,13 +60,13 @@ from gossamer.runtime.advice import AGREED_PARTNERS, MethodAdvice
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.guard.updates import UpdateGuard
 from gossamer.runtime.interfaces import Endpoint, PartsTrainer, Recorder, Trainer, TurnTrainer
-from gossamer.runtime.letterbox import LetterKey
-from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
 from gossamer.runtime.membership.member_log import MemberLog
 from gossamer.runtime.membership.protocol import PEERS_SHOWN, Blame
 from gossamer.runtime.membership.spec import RunSpec
-from gossamer.runtime.patience import Patience
+from gossamer.runtime.messaging.letterbox import LetterKey
+from gossamer.runtime.messaging.mailbox import LOOKS, Average, Key
+from gossamer.runtime.messaging.patience import Patience
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import to_host
 from gossamer.training.layout import gather

@@ -15,8 +15,8 @@ from torch import Tensor
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.decoupled.letters import Letter, Mail
-from gossamer.runtime.mailbox import Average
-from gossamer.runtime.transport import Transport
+from gossamer.runtime.messaging.mailbox import Average
+from gossamer.runtime.messaging.transport import Transport
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn
 
@@ -31,7 +31,7 @@ class Endpoint(Transport, Mail, Protocol):
         """Note a decision on survivors, to `announce` if a peer's differs; see `Splits`."""
 
     def averaging(self, average: Average) -> AbstractContextManager[None]:
-        """See `gossamer.runtime.mailbox.Mailbox.averaging`."""
+        """See `gossamer.runtime.messaging.mailbox.Mailbox.averaging`."""
 
 
 class Trainer(Protocol):

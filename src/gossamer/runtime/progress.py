@@ -2,29 +2,96 @@
 
 A worker keeps its lease as long as it makes progress within the deadline: steps, messages or moving
 bytes. Bytes do not count during training, as a worker whose training hangs continues to receive.
+
+Two figures follow the single steps: the pauses in a program's loop, such as a validation
+(`LoopPauses`), and the newest training loss, for progress lines and the status (`RecentLoss`).
 """
 
 import asyncio
-from collections import Counter
+import math
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from statistics import median_low
 from typing import Any, Literal
 
 from gossamer.comm.tags import Tag
 from gossamer.comm.transfers import WEIGHTS_WAIT_S, Transfers
 from gossamer.core.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
-from gossamer.runtime.measure.pauses import LoopPauses
-from gossamer.runtime.measure.recent_loss import RecentLoss
 from gossamer.runtime.membership.exchanges import FAILED_EXCHANGES, RETRIES
-from gossamer.runtime.membership.goodput import DISCARDED
-from gossamer.runtime.membership.protocol import (
-    PEERS_SHOWN,
-    Blame,
-    RoundSums,
-    TransferState,
-    UpdateNorms,
-)
+from gossamer.runtime.membership.protocol import PEERS_SHOWN, Blame, TransferState, UpdateNorms
+from gossamer.runtime.performance.costs import RoundSums, Tally
+from gossamer.runtime.performance.goodput import DISCARDED
+
+_BLOCK = 32  # steps that are judged together, as a loop's pace may change during a run
+_PAUSE_FACTOR = 3  # shorter steps than so many usual ones may just have long examples
+_PAUSE_LEAST_S = 0.1  # shorter ones may be waits for a core, or for a GPU's queue
+STEPS_LEAST = 10  # the mean of fewer would jump with their batches
+
+
+class LoopPauses:
+    """Sums the time by which steps have far exceeded the usual one.
+
+    One thread adds steps, and any may read the sum.
+    """
+
+    def __init__(self) -> None:
+        self._state: tuple[float, list[float]] = (0.0, [])  # of judged steps; the newer steps
+        self._first_steps_s: list[float] = []
+
+    def add_step(self, seconds: float) -> None:
+        """Take the time from the end of one step to that of the next."""
+        judged_s, recent = self._state
+        recent.append(seconds)
+        if len(self._first_steps_s) < _BLOCK:
+            self._first_steps_s.append(seconds)
+        if len(recent) == 2 * _BLOCK:
+            self._state = (judged_s + _pauses_s(recent[:_BLOCK]), recent[_BLOCK:])
+
+    def total_s(self) -> float:
+        """Return the pauses so far."""
+        judged_s, recent = self._state
+        return judged_s + _pauses_s(list(recent))
+
+    def first_s(self) -> float:
+        """Return the pause of the first step, as for compiling."""
+        steps_s = list(self._first_steps_s)
+        return _pauses_s(steps_s, count=1)
+
+
+def _pauses_s(steps_s: list[float], count: int | None = None) -> float:
+    """Return the pauses of some steps, or of their first `count`."""
+    if not steps_s:
+        return 0.0
+    usual_s = median_low(steps_s)
+    limit_s = max(_PAUSE_FACTOR * usual_s, usual_s + _PAUSE_LEAST_S)
+    return sum(seconds - usual_s for seconds in steps_s[:count] if seconds > limit_s)
+
+
+class RecentLoss:
+    """Keeps the fewest of the newest sums of losses that cover `STEPS_LEAST` steps."""
+
+    def __init__(self) -> None:
+        self._sums: deque[tuple[float, int]] = deque()
+        self._num_steps = 0
+
+    def add(self, total: float, num_steps: int) -> None:
+        """Take the sum of some steps' losses."""
+        if not num_steps:
+            return
+        self._sums.append((total, num_steps))
+        self._num_steps += num_steps
+        while self._num_steps - self._sums[0][1] >= STEPS_LEAST:
+            _, dropped_steps = self._sums.popleft()
+            self._num_steps -= dropped_steps
+
+    def mean(self) -> float | None:
+        """Return the mean loss; None if there is none, or if it is not finite."""
+        if not self._num_steps:
+            return None
+        mean = sum(total for total, _ in self._sums) / self._num_steps
+        return mean if math.isfinite(mean) else None
 
 
 class Activity:
@@ -295,3 +362,29 @@ class Progress(Activity):
     def is_waiting(self) -> bool:
         """Return whether the worker does nothing but wait for peers, each time up to a deadline."""
         return self.waits > 0 and self.trainings == 0
+
+
+def tally_of(
+    progress: Progress, inner_steps: int, *, alive_s: float, bytes_sent: int, transfer_s: float
+) -> Tally:
+    """Return the sums of a process whose examples are the samples of its finished trainings."""
+    sized_merges, shortfall_sum = progress.records.get(LINK_SHORTFALL, (0, 0))
+    merges, merged_steps = progress.records.get(EFFECTIVE_STEPS, (0, 0))
+    return Tally(
+        examples=max(0, progress.samples),
+        examples_s=max(0.0, progress.train_ns / 1e9 - progress.aside_s),
+        alive_s=alive_s,
+        stepping_s=max(0.0, progress.useful_s() + progress.discarded_s() + progress.lost_s),
+        discarded_s=progress.discarded_s(),
+        own_work_s=progress.own_work_s(),
+        pauses_s=progress.pauses.total_s(),
+        epoch_work_s=progress.epoch_work_s() + progress.pauses.first_s(),
+        bytes_sent=bytes_sent,
+        transfer_s=transfer_s,
+        weights_wait_s=progress.weights_wait_s(),
+        first_weights_s=progress.first_weights_s,
+        sized_merges=sized_merges,
+        shortfall_sum=shortfall_sum,
+        merges=merges,
+        merged_rounds=max(0, merged_steps) / inner_steps,
+    )

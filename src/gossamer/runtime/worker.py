@@ -12,16 +12,17 @@ from gossamer.comm.state import settle
 from gossamer.errors import Interrupted, OutOfSync, PayloadCorrupt, PeerLost, RunFailed
 from gossamer.methods.base import Method
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.donor import Donor, join_tag
+from gossamer.runtime.guard.history import NormBoard
 from gossamer.runtime.guard.judge import Judge, is_guarded
-from gossamer.runtime.guard.peers import NormBoard
-from gossamer.runtime.membership.drain import is_drained
-from gossamer.runtime.membership.protocol import Entry, Role, View
+from gossamer.runtime.measure.data_balance import DatasetSize
+from gossamer.runtime.measure.site_shares import SiteWork
+from gossamer.runtime.membership.protocol import Entry, View
 from gossamer.runtime.membership.spec import Moments
+from gossamer.runtime.membership.stops import is_drained
+from gossamer.runtime.message_base import Role
 from gossamer.runtime.participant import Participant, Stopped
-from gossamer.runtime.remainder import Loan
-from gossamer.runtime.state_transfer import accept
-from gossamer.runtime.syncer_link import SyncerLink
+from gossamer.runtime.transfer.donor import Donor, accept, join_tag
+from gossamer.runtime.transfer.syncer_link import Loan, SyncerLink
 from gossamer.stored.states import split_residual
 from gossamer.training.replica import Replica
 
@@ -279,3 +280,30 @@ class Worker(Participant):
         finally:
             task.cancel()
             await asyncio.wait([task])
+
+
+def activity_with_work(
+    method: Method, ctx: WorkerContext, size: DatasetSize
+) -> dict[str, Any] | None:
+    """Return the activity of the round before a boundary, with its `work` if it has trained."""
+    activity, steps, samples = ctx.round_activity, ctx.round_steps, ctx.round_samples
+    if activity is None or ctx.round_loss is None or not abs(ctx.round_loss) < 1e50:
+        return activity
+    seconds = max(1e-9, activity["training_s"] + activity["hidden_s"] + activity["blocked_s"])
+    influence: float = steps  # an update grows with its steps
+    if method.weighs_by_samples:  # times tokens * tokens / steps, of the time between two merges
+        influence = samples * samples / seconds
+    elif method.weighs_by_batch:
+        influence *= ctx.weight(ctx.worker)
+    work = SiteWork(
+        steps=steps,
+        samples=max(0, samples),
+        seconds=seconds,
+        loss_sum=ctx.round_loss * steps,
+        influence=influence,
+        epochs=steps / (size.epoch_steps or math.inf),
+        examples=size.examples,
+        first_loss=ctx.round_loss if ctx.round_index == 1 else None,
+        data_weight=ctx.data_weights[ctx.worker] if ctx.data_weights else None,
+    )
+    return {**activity, "work": work.model_dump(exclude_defaults=True)}

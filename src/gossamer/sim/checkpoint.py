@@ -270,7 +270,7 @@ class SavedProcess:
         checkpoint: the whole checkpoint's document.
         tensors: by name, see `CheckpointWriter`.
         scalars: the scalar fields of the method's state; None: it has none here.
-        letters: see `gossamer.runtime.letterbox.Letterbox.content`.
+        letters: see `gossamer.runtime.messaging.letterbox.Letterbox.content`.
         disk: its own checkpoints, see `gossamer.sim.disks.Disk.content`.
         progress: see `gossamer.comm.state.progress_of`.
     """

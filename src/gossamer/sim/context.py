@@ -11,7 +11,7 @@ from gossamer.decoupled.storage.update_log import UpdateLog
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.membership.member_log import MemberLog
-from gossamer.runtime.patience import Patience
+from gossamer.runtime.messaging.patience import Patience
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import to_ns
 from gossamer.sim.merge_clock import MergeClock

@@ -19,11 +19,11 @@ from typing import Any, Protocol
 
 from gossamer.errors import OutOfSync
 from gossamer.runtime.membership import persistence as stored
-from gossamer.runtime.membership.drain import drain
 from gossamer.runtime.membership.protocol import Report, View, WatchRequest
 from gossamer.runtime.membership.records import SPOILT, next_expiry
 from gossamer.runtime.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, Ping
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.stops import drain
 from gossamer.runtime.membership.views import view_of
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import to_ns

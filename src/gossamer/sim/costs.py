@@ -2,9 +2,10 @@
 
 from collections import Counter, defaultdict
 
-from gossamer.runtime.measure.costs import RunCosts, SiteCosts, Tally
-from gossamer.runtime.remedies import setup_of
-from gossamer.runtime.workload import recipe_workload, tally_of
+from gossamer.runtime.performance.costs import RunCosts, SiteCosts, Tally
+from gossamer.runtime.performance.remedies import setup_of
+from gossamer.runtime.performance.workload import recipe_workload
+from gossamer.runtime.progress import tally_of
 from gossamer.sim.run_state import RunState
 
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from gossamer.errors import Interrupted
-from gossamer.runtime.measure.verdict import verdict_of
+from gossamer.runtime.performance.verdict import verdict_of
 from gossamer.sim.costs import costs_of
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.run_state import RunState

@@ -3,13 +3,13 @@
 import asyncio
 from contextlib import suppress
 
-from gossamer.runtime.guard.peers import PeerNorms
+from gossamer.runtime.guard.history import PeerNorms
 from gossamer.runtime.membership.protocol import UpdateNorms
 from gossamer.sim.run_state import RunState
 
 
 class SimNormBoard:
-    """Implements `gossamer.runtime.guard.peers.NormBoard` for one worker."""
+    """Implements `gossamer.runtime.guard.history.NormBoard` for one worker."""
 
     is_timed = True
 

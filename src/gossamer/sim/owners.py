@@ -1,4 +1,4 @@
-"""The owners of a simulated run's fragments, by the rule of `gossamer.runtime.membership.shares`.
+"""The owners of a simulated run's fragments, by the rule of `gossamer.runtime.membership.ownership`.
 
 A real coordinator measures the links, and takes seconds to notice a crash. Here both are known.
 """
@@ -6,8 +6,7 @@ A real coordinator measures the links, and takes seconds to notice a crash. Here
 from collections.abc import Container
 from itertools import permutations
 
-from gossamer.runtime.membership.records import workers_of
-from gossamer.runtime.membership.shares import (
+from gossamer.runtime.membership.ownership import (
     SLOW_BELOW,
     Candidate,
     reassigned,
@@ -15,6 +14,7 @@ from gossamer.runtime.membership.shares import (
     repeated,
     with_one_open,
 )
+from gossamer.runtime.membership.records import workers_of
 from gossamer.sim.run_state import RunState
 
 _TIMED_BYTES = 1 << 30

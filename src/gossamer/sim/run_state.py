@@ -23,20 +23,21 @@ from gossamer.decoupled.messages import Metadata, Remainder
 from gossamer.methods.base import Method
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.advice import MethodAdvice
-from gossamer.runtime.bottlenecks import BottleneckWatch
 from gossamer.runtime.compiling import prepare_kernels
-from gossamer.runtime.data_balance import CODE, BalanceWatch
+from gossamer.runtime.ending.final_average import BUFFERS
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
+from gossamer.runtime.measure.data_balance import CODE, BalanceWatch
 from gossamer.runtime.measure.settings import Measure
 from gossamer.runtime.measure.site_shares import SiteWork
 from gossamer.runtime.membership import persistence as stored
-from gossamer.runtime.membership.protocol import ArithmeticTime, ModelSize, SiteTime
 from gossamer.runtime.membership.records import LEFT_IN_ORDER
 from gossamer.runtime.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.runtime.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.performance.bottlenecks import BottleneckWatch
+from gossamer.runtime.performance.costs import ArithmeticTime, ModelSize
+from gossamer.runtime.performance.goodput import SiteTime
 from gossamer.runtime.progress import Progress
-from gossamer.runtime.transfer.final_average import BUFFERS
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
 from gossamer.sim.disk_clock import DiskClock
@@ -494,7 +495,7 @@ class RunState:
                 stats.go_back(round_index)
 
     def goodput(self, until_s: float) -> float | None:
-        """Return the goodput up to a time; see `gossamer.runtime.membership.goodput`."""
+        """Return the goodput up to a time; see `gossamer.runtime.performance.goodput`."""
         if not all(stats.has_goodput for stats in self.stats):
             return None
         time_s = sum(self.site_times(until_s).values())

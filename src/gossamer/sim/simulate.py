@@ -26,17 +26,17 @@ from gossamer.methods.auto_outer import outer_note, resolve_outer
 from gossamer.methods.base import Method, training_of
 from gossamer.outer.rule import outer_values_in
 from gossamer.runtime.identity.description import describe_task
-from gossamer.runtime.measure.overshoot import overshoot_warning
 from gossamer.runtime.measure.replicas import (
     averaged_state,
     is_measured_first,
     measure_replicas,
     sha256_of,
 )
+from gossamer.runtime.measure.rising_loss import overshoot_warning
 from gossamer.runtime.measure.settings import Measure
-from gossamer.runtime.measure.verdict import verdict_of
 from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT, FoundingSettings
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
+from gossamer.runtime.performance.verdict import verdict_of
 from gossamer.sim.best_model import read_best
 from gossamer.sim.checkpoint import load_checkpoint, saved_method
 from gossamer.sim.compute import Timing

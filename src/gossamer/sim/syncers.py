@@ -17,9 +17,8 @@ from gossamer.decoupled.letters import LOST
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import RunFailed
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.remainder import NewestRemainder
-from gossamer.runtime.syncer_link import serve_learners
-from gossamer.runtime.syncer_start import SyncerStart, postponed_weights
+from gossamer.runtime.transfer.syncer_link import NewestRemainder, serve_learners
+from gossamer.runtime.transfer.syncer_start import SyncerStart, postponed_weights
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import SavedProcess
 from gossamer.sim.clock import end_of_instant, sleep_until_ns

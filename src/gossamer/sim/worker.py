@@ -13,9 +13,9 @@ from gossamer.core.seeding import derive_seed
 from gossamer.decoupled.learner import LearnerState
 from gossamer.errors import OutOfSync
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.data_balance import DatasetSize, activity_with_work
-from gossamer.runtime.donor import Donor
+from gossamer.runtime.ending.model_agreement import agree_on_model
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
+from gossamer.runtime.measure.data_balance import DatasetSize
 from gossamer.runtime.measure.site_shares import SiteWork
 from gossamer.runtime.membership.protocol import (
     Entry,
@@ -30,12 +30,11 @@ from gossamer.runtime.membership.protocol import (
 from gossamer.runtime.membership.records import Offer
 from gossamer.runtime.membership.resuming import cause_of_rejoining
 from gossamer.runtime.membership.views import view_of
-from gossamer.runtime.model_agreement import agree_on_model
-from gossamer.runtime.peers import Peers
-from gossamer.runtime.state_transfer import Donation, pack
-from gossamer.runtime.syncer_link import SyncerLink
-from gossamer.runtime.syncer_start import serving_syncers
-from gossamer.runtime.worker import Worker
+from gossamer.runtime.participant import Peers
+from gossamer.runtime.transfer.donor import Donation, Donor, pack
+from gossamer.runtime.transfer.syncer_link import SyncerLink
+from gossamer.runtime.transfer.syncer_start import serving_syncers
+from gossamer.runtime.worker import Worker, activity_with_work
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.context import new_context, patience_of

@@ -6,8 +6,9 @@ import pytest
 
 import gossamer as gm
 from gossamer.cluster.coordinator import adviser
-from gossamer.runtime.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
-from gossamer.runtime.remedies import Load, for_merges
+from gossamer.runtime.membership.protocol import Report
+from gossamer.runtime.performance.costs import ArithmeticTime, ModelSize, RoundSums
+from gossamer.runtime.performance.remedies import Load, for_merges
 
 GIVEN = gm.DecoupledDiLoCo(inner_steps=25, merge_every="auto")
 DIVIDED = GIVEN.with_batch_divisor(4)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.runtime.measure.loss_trend import loss_trend
+from gossamer.runtime.measure.rising_loss import loss_trend
 from harnesses.prometheus import RULES
 
 pytestmark = [

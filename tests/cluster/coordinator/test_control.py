@@ -23,7 +23,6 @@ from gossamer.runtime.membership.protocol import (
     JoinRequest,
     LogState,
     MalformedMessage,
-    Message,
     ProgressReport,
     Refusal,
     Report,
@@ -31,6 +30,7 @@ from gossamer.runtime.membership.protocol import (
     decode,
     encode,
 )
+from gossamer.runtime.message_base import Message
 
 RUN = "0" * 32
 PROGRESS = ProgressReport(round_started=0, rounds_completed=0, progress=1)

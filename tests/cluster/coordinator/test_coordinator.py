@@ -29,10 +29,7 @@ from gossamer.methods import GASLoC
 from gossamer.runtime.membership.persistence import begun
 from gossamer.runtime.membership.protocol import (
     PROTOCOL,
-    Message,
-    ModelSize,
     Refusal,
-    RoundSums,
     Saving,
     StatusRequest,
     View,
@@ -42,6 +39,8 @@ from gossamer.runtime.membership.protocol import (
 from gossamer.runtime.membership.records import Offer
 from gossamer.runtime.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.membership.views import view_of
+from gossamer.runtime.message_base import Message
+from gossamer.runtime.performance.costs import ModelSize, RoundSums
 from gossamer.training.engine import Engine
 from harnesses.coordinators import RECIPE, ManualClock, Worker, running, settings
 from harnesses.programs import make_job, warm_up

@@ -13,11 +13,11 @@ import gossamer as gm
 from gossamer.cluster.coordinator import forecasts
 from gossamer.cluster.coordinator.forecasts import Outlook
 from gossamer.methods.auto_outer import resolve_outer
-from gossamer.runtime.measure import pace
-from gossamer.runtime.measure.alone import TimeAlone
-from gossamer.runtime.measure.costs import Tally, Workload
-from gossamer.runtime.measure.epoch_factor import Fit
-from gossamer.runtime.membership.protocol import Effort
+from gossamer.runtime.performance import pace
+from gossamer.runtime.performance.alone import TimeAlone
+from gossamer.runtime.performance.costs import Tally, Workload
+from gossamer.runtime.performance.epoch_factor import Fit
+from gossamer.runtime.performance.goodput import Effort
 from harnesses.joining import coordinator_and_syncers
 
 DEFAULT = gm.build_method("recommended", {})

@@ -18,9 +18,10 @@ from gossamer.core.units import format_duration
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.followed import FollowedRun, read_runs
 from gossamer.report.time_left import RoundTimer
-from gossamer.runtime.measure.costs import Tally, Workload
-from gossamer.runtime.membership.protocol import Effort, TransferState
+from gossamer.runtime.membership.protocol import TransferState
 from gossamer.runtime.membership.records import MemberRecord
+from gossamer.runtime.performance.costs import Tally, Workload
+from gossamer.runtime.performance.goodput import Effort
 from harnesses.coordinators import ManualClock, Worker, running
 from harnesses.notices import Notices
 

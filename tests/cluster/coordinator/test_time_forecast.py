@@ -6,11 +6,10 @@ import pytest
 
 from gossamer.cluster.coordinator.forecasts import TimeForecast
 from gossamer.cluster.coordinator.trial_figures import TrialFigures
-from gossamer.runtime.measure.costs import RunCosts, SiteCosts, Tally, Workload
-from gossamer.runtime.measure.pace import Pace
-from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
-from gossamer.runtime.membership.goodput import Accounts
-from gossamer.runtime.membership.protocol import Effort, ModelSize
+from gossamer.runtime.performance.alone import TRIAL_VARIABLE, Trial
+from gossamer.runtime.performance.costs import ModelSize, RunCosts, SiteCosts, Tally, Workload
+from gossamer.runtime.performance.goodput import Accounts, Effort
+from gossamer.runtime.performance.pace import Pace
 from harnesses.notices import Notices
 
 STEPS, SITES, START_S = 1200, 3, 60

@@ -12,7 +12,7 @@ import pytest
 from gossamer.cluster.process import core_use
 from gossamer.cluster.process.core_use import CoreUse
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.runtime.measure.costs import Tally
+from gossamer.runtime.performance.costs import Tally
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems lack the counters")
 

@@ -13,7 +13,7 @@ import torch
 from gossamer.cli.rollback import rollback
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.runtime.membership.protocol import LEAD_ROUNDS
-from gossamer.runtime.state_transfer import digest
+from gossamer.runtime.transfer.donor import digest
 from gossamer.sim.simulate import simulate
 from harnesses.processes import Cluster, Process
 from harnesses.tiers import scheduled

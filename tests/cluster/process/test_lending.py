@@ -10,7 +10,7 @@ from gossamer.cluster.process.syncer_model import replica_of
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.home import Home
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.runtime.remainder import remainder_of, with_remainder
+from gossamer.runtime.transfer.syncer_link import remainder_of, with_remainder
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
 

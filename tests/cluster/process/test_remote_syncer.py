@@ -14,7 +14,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS
 from gossamer.methods import RECOMMENDED
-from gossamer.runtime.syncer_start import SyncerStart
+from gossamer.runtime.transfer.syncer_start import SyncerStart
 from harnesses.joining import with_syncers
 
 pytestmark = pytest.mark.extended

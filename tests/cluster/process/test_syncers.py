@@ -25,7 +25,7 @@ from gossamer.errors import ConfigError
 from gossamer.launch.recipe_session import first_round
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
-from gossamer.runtime.state_transfer import digest
+from gossamer.runtime.transfer.donor import digest
 from gossamer.sim.simulate import simulate
 from harnesses.launching import rounds_done
 from harnesses.polling import wait_until

@@ -9,7 +9,7 @@ from gossamer.cluster.process.position import DataPlan
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.workload import program_workload
 from gossamer.runtime.order.division import Batching
-from gossamer.runtime.workload import tally_of
+from gossamer.runtime.progress import tally_of
 from gossamer.training.settings import Training
 
 

@@ -28,8 +28,8 @@ from gossamer.core.files.run_files import FINAL
 from gossamer.core.process.heartbeat import beat, listening
 from gossamer.errors import ConfigError, EncodingError
 from gossamer.methods.diloco import DiLoCoState
-from gossamer.runtime.state_transfer import digest
-from gossamer.runtime.transfer.pieces import digests_of
+from gossamer.runtime.transfer.donor import digest
+from gossamer.runtime.transfer.fetch import digests_of
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
 from gossamer.training.sharding import Placement, ShardedTensor, ShardGroup, gathered, placed

@@ -1,4 +1,4 @@
-"""Every transport keeps the rules of `runtime.transport` and of `decoupled.letters`."""
+"""Every transport keeps the rules of `runtime.messaging.transport` and of `decoupled.letters`."""
 
 import sys
 from collections.abc import Callable, Iterator

@@ -12,7 +12,7 @@ from gossamer.comm.tags import Tag
 from gossamer.core.tensors.values import raw_bytes
 from gossamer.decoupled.letters import Mail
 from gossamer.errors import CommError
-from gossamer.runtime.transport import Transport
+from gossamer.runtime.messaging.transport import Transport
 
 PATIENCE_S = 60.0
 """Time limit for what takes a moment unless the machine is very busy."""

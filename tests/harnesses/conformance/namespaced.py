@@ -33,7 +33,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.runtime.transport import Transport
+from gossamer.runtime.messaging.transport import Transport
 from gossamer.testing.namespaces import Hosts, shaped_hosts
 from harnesses.conformance.agent import hear, say
 from harnesses.conformance.harness import PATIENCE_S, SLACK_S

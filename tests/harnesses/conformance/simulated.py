@@ -6,7 +6,7 @@ from typing import Any
 
 from gossamer.comm.tags import Tag
 from gossamer.decoupled.letters import Mail
-from gossamer.runtime.transport import Transport
+from gossamer.runtime.messaging.transport import Transport
 from gossamer.sim.clock import NS_PER_S, VirtualLoop, to_ns
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.faults.settings import Faults

@@ -6,7 +6,7 @@ import pytest
 
 from gossamer.methods import DecoupledDiLoCo, DiLoCo, Method
 from gossamer.runtime.measure.settings import Measure
-from gossamer.runtime.membership.missing_sites import Attendance
+from gossamer.runtime.membership.absence import Attendance
 from gossamer.runtime.membership.records import MemberRecord
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults

@@ -29,7 +29,7 @@ from gossamer.lab.plan.scaling import token_factors
 from gossamer.lab.plan.start import Start
 from gossamer.methods import AUTO_PRESETS, PRESETS, RECOMMENDED
 from gossamer.report.tables import plain_table
-from gossamer.runtime.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
+from gossamer.runtime.performance.epoch_factor import FIT, KINDS, MergePattern, why_unknown
 
 _NOTICEABLE = 1.05  # a factor on a time, or on the inner steps
 _LARGE_SYNCER_BYTES = 32e9  # more than a small machine for a coordinator has

@@ -34,7 +34,7 @@ from gossamer.launch.ssh import trial
 from gossamer.launch.ssh.connection.node import Node
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.runtime.measure.trial import Trial
+from gossamer.runtime.performance.alone import Trial
 
 _OF_FIRST_HOST = ("coordinator", "listen")
 

@@ -29,7 +29,7 @@ from gossamer.lab.plan.evidence import is_long
 from gossamer.lab.plan.network_costs import causes_in
 from gossamer.lab.plan.question import Question
 from gossamer.launch.ssh.host_list import Host, parse_hosts
-from gossamer.runtime.measure.epoch_factor import why_unknown
+from gossamer.runtime.performance.epoch_factor import why_unknown
 
 _TORCHFT = "torchft's DiLoCo, if tuned, may be faster than Gossamer on steady, equal hosts."
 _NO_LATENCY = (

@@ -21,7 +21,6 @@ from gossamer.runtime.membership.lineage import last_generation
 from gossamer.runtime.membership.protocol import (
     JoinRequest,
     MalformedMessage,
-    Message,
     Refusal,
     RestoreRequest,
     Rollback,
@@ -30,6 +29,7 @@ from gossamer.runtime.membership.protocol import (
 from gossamer.runtime.membership.records import workers_of
 from gossamer.runtime.membership.spec import EventRefused, RunSpec
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.message_base import Message
 
 
 def read[M: Message](data: bytes, kind: type[M]) -> M:

@@ -1,4 +1,4 @@
-"""Passes the processes' reports to `runtime.bottlenecks`, and keeps its lines for all sites."""
+"""Passes the processes' reports to `runtime.performance.bottlenecks`, and keeps its lines for all sites."""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -8,20 +8,13 @@ from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
 from gossamer.methods.base import Method
 from gossamer.notices import notify
-from gossamer.runtime.bottlenecks import BottleneckWatch, Rates
-from gossamer.runtime.data_balance import BalanceWatch
-from gossamer.runtime.measure.costs import RunCosts
+from gossamer.runtime.measure.data_balance import BalanceWatch
 from gossamer.runtime.measure.site_shares import SiteWork
-from gossamer.runtime.membership.protocol import (
-    Agreement,
-    EarlyLosses,
-    ModelSize,
-    Report,
-    RoundSums,
-    View,
-)
+from gossamer.runtime.membership.protocol import Agreement, EarlyLosses, Report, View
 from gossamer.runtime.membership.records import MemberRecord, workers_of
-from gossamer.runtime.remedies import traffic_line
+from gossamer.runtime.performance.bottlenecks import BottleneckWatch, Rates
+from gossamer.runtime.performance.costs import ModelSize, RoundSums, RunCosts
+from gossamer.runtime.performance.remedies import traffic_line
 
 PERIOD_LEAST_S = 2.0
 _MERGES_MEASURED = 3

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from gossamer.cluster.coordinator.history import History, Row, order_of
 from gossamer.cluster.coordinator.store import Store
-from gossamer.runtime.measure.overshoot import comparable_losses
+from gossamer.runtime.measure.rising_loss import comparable_losses
 from gossamer.runtime.membership.lineage import is_abandoned
 from gossamer.runtime.membership.protocol import BestRound, BestVerdict
 from gossamer.runtime.membership.records import MemberRecord, workers_of

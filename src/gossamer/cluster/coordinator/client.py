@@ -58,7 +58,6 @@ from gossamer.runtime.membership.protocol import (
     Dismissed,
     DismissRequest,
     EarlyLosses,
-    Effort,
     EventBatch,
     HeldOutLoss,
     HistoryPage,
@@ -69,7 +68,6 @@ from gossamer.runtime.membership.protocol import (
     LeaveRequest,
     MalformedMessage,
     MeanMetric,
-    Message,
     MetricSeriesPart,
     Mixing,
     OwnData,
@@ -82,7 +80,6 @@ from gossamer.runtime.membership.protocol import (
     Reserved,
     ReserveRequest,
     RestoreRequest,
-    Role,
     Rollback,
     RollbackReply,
     RollbackRequest,
@@ -114,7 +111,9 @@ from gossamer.runtime.membership.spec import (
     UNDECIDED,
 )
 from gossamer.runtime.membership.troubles import SILENT_S
+from gossamer.runtime.message_base import Message, Role
 from gossamer.runtime.order.messages import Answer, Claim
+from gossamer.runtime.performance.goodput import Effort
 
 SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator asks for the run by `Restore`

@@ -43,10 +43,11 @@ from gossamer.core.files.run_files import (
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.printing import printable
-from gossamer.runtime.membership.protocol import MAX_MESSAGE_BYTES, Counter, Message, Text
+from gossamer.runtime.membership.protocol import MAX_MESSAGE_BYTES
 from gossamer.runtime.membership.records import LEFT_IN_ORDER
 from gossamer.runtime.membership.spec import KEEPALIVE_S, EventRefused
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.message_base import Counter, Message, Text
 
 MODELS = "gossamer.Models"
 HELLO = b"h"

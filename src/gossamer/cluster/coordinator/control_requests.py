@@ -18,7 +18,6 @@ from gossamer.cluster.settings import inner_steps_in
 from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
 from gossamer.errors import NotOwner
 from gossamer.events import Leaving
-from gossamer.runtime.membership.drain import drain
 from gossamer.runtime.membership.protocol import (
     Dismissed,
     DismissRequest,
@@ -31,6 +30,7 @@ from gossamer.runtime.membership.protocol import (
 )
 from gossamer.runtime.membership.rollback import decide, end_wait
 from gossamer.runtime.membership.spec import EventRefused
+from gossamer.runtime.membership.stops import drain
 
 
 class ControlRequests:

@@ -12,7 +12,6 @@ from gossamer.cluster.coordinator.overlap import check_overlap
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.runtime.membership.fingerprints import count_apart, count_coarse_apart
-from gossamer.runtime.membership.length import rounds_for
 from gossamer.runtime.membership.lineage import is_abandoned, last_generation
 from gossamer.runtime.membership.protocol import (
     SAMPLED,
@@ -25,7 +24,7 @@ from gossamer.runtime.membership.protocol import (
     Stage,
 )
 from gossamer.runtime.membership.records import workers_of
-from gossamer.runtime.membership.spec import STOPPING, UNDECIDED, EventRefused
+from gossamer.runtime.membership.spec import STOPPING, UNDECIDED, EventRefused, rounds_for
 from gossamer.runtime.membership.state_machine import RETURN_S, Membership
 
 FRESH_S = 10.0  # a site that has not repeated its declaration for so long may have ended

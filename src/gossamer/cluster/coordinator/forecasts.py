@@ -18,13 +18,14 @@ from gossamer.core.units import (
 from gossamer.decoupled.merging.sizes import fitting_size
 from gossamer.methods.base import Method
 from gossamer.notices import notify
-from gossamer.runtime.measure.alone import AloneForecast, TimeAlone, whole_batch_share
-from gossamer.runtime.measure.causes import main_cause
-from gossamer.runtime.measure.costs import RunCosts, Tally, Workload
-from gossamer.runtime.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
-from gossamer.runtime.measure.pace import Pace
-from gossamer.runtime.membership.protocol import Effort, TransferState
+from gossamer.runtime.membership.protocol import TransferState
 from gossamer.runtime.membership.records import MemberRecord, workers_of
+from gossamer.runtime.performance.alone import AloneForecast, TimeAlone, whole_batch_share
+from gossamer.runtime.performance.causes import main_cause
+from gossamer.runtime.performance.costs import RunCosts, Tally, Workload
+from gossamer.runtime.performance.epoch_factor import FIT, KINDS, MergePattern, why_unknown
+from gossamer.runtime.performance.goodput import Effort
+from gossamer.runtime.performance.pace import Pace
 
 _FIRST_STEPS = 3  # after each change of the sites; they are slow, and left out of the pace
 _TOLD_AFTER_S = 5.0  # of training at full pace; a shorter run needs no forecast

@@ -52,12 +52,12 @@ from gossamer.errors import CheckpointError, ConfigError, NoState
 from gossamer.notices import Channel, NoticeRecord
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
 from gossamer.runtime.membership import persistence as stored
-from gossamer.runtime.membership.futile_wait import FutileWait
 from gossamer.runtime.membership.protocol import (
     Trouble,
     View,
     encode,
 )
+from gossamer.runtime.membership.rollback import FutileWait
 from gossamer.runtime.membership.spec import EventRefused, Ping
 from gossamer.runtime.membership.state_machine import Membership
 from gossamer.runtime.membership.troubles import TroubleWatch

@@ -11,7 +11,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from gossamer.cluster.coordinator.history import INCIDENTS, History, Row
 from gossamer.cluster.net.certs import peer_name
 from gossamer.core.metrics import AGES, METRICS
-from gossamer.runtime.measure.loss_trend import loss_trend
+from gossamer.runtime.measure.rising_loss import loss_trend
 from gossamer.runtime.membership.eviction import cut_from
 from gossamer.runtime.membership.lineage import possible_rounds
 from gossamer.runtime.membership.state_machine import Membership

@@ -10,8 +10,8 @@ from gossamer.cluster.progress_lines import (
     TROUBLES_SHOWN,
 )
 from gossamer.notices import notify
-from gossamer.runtime.measure.overshoot import overshoot_warning
-from gossamer.runtime.membership import early_end
+from gossamer.runtime.measure.rising_loss import overshoot_warning
+from gossamer.runtime.membership import stops
 from gossamer.runtime.membership.checkpoint_plan import interval_line
 from gossamer.runtime.membership.protocol import (
     Accepted,
@@ -49,7 +49,7 @@ class ReportRequests:
         if request.platform:
             run.platforms[request.worker] = request.platform
         run.offsets.note_report(request.worker, request.step_offset)
-        if decided := early_end.note_report(run.membership, request):
+        if decided := stops.note_end_report(run.membership, request):
             run.commit()
             run.emit("ended_early", decided)
         # A launcher names the run that it resumes, and continues its goodput by itself.

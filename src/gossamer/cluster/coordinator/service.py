@@ -31,7 +31,6 @@ from gossamer.runtime.membership.protocol import (
     HistoryRequest,
     JoinRequest,
     LeaveRequest,
-    Message,
     PlaceRequest,
     ReassignRequest,
     Report,
@@ -49,6 +48,7 @@ from gossamer.runtime.membership.protocol import (
     encode,
 )
 from gossamer.runtime.membership.spec import EventRefused
+from gossamer.runtime.message_base import Message
 
 _log = logging.getLogger(__name__)
 

@@ -8,11 +8,9 @@ from pathlib import Path
 
 from gossamer.cluster.coordinator.forecasts import Outlook, why_incomparable
 from gossamer.core.files.atomic import write_atomically
-from gossamer.runtime.measure.alone import TimeAlone, time_alone
-from gossamer.runtime.measure.costs import RunCosts
-from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
-from gossamer.runtime.membership.protocol import ModelSize
 from gossamer.runtime.membership.records import MemberRecord
+from gossamer.runtime.performance.alone import TRIAL_VARIABLE, TimeAlone, Trial, time_alone
+from gossamer.runtime.performance.costs import ModelSize, RunCosts
 
 _OWN_DATA = "each site has data of its own"
 

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.text_files import read_text
 from gossamer.errors import ConfigError
-from gossamer.runtime.membership.protocol import Counter, Short
+from gossamer.runtime.message_base import Counter, Short
 
 REVOKED_FILE = "revoked.json"
 REVOKED = "revoked"  # the code of the refusal, and the cause of the loss

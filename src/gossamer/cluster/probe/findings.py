@@ -8,7 +8,7 @@ from pydantic import Field
 
 from gossamer.cluster.relay.tunnels import PathKind
 from gossamer.errors import RunFailed
-from gossamer.runtime.membership.protocol import Message, Seconds, Short
+from gossamer.runtime.message_base import Message, Seconds, Short
 
 Share = Annotated[float, Field(ge=0, le=1)]
 Rate = Annotated[float, Field(gt=0, le=1e12)]  # bytes per second

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.runtime.transport import Transport
+from gossamer.runtime.messaging.transport import Transport
 
 _PINGS = 5
 FIRST_BYTES = 1 << 16

@@ -85,15 +85,15 @@ from gossamer.outer.rule import OuterValues
 from gossamer.runtime.compiling import prepare_kernels
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import describe_task, start_digest
-from gossamer.runtime.membership.protocol import Effort, Entry, ProgressReport, Status, View
+from gossamer.runtime.membership.protocol import Entry, ProgressReport, Status, View
 from gossamer.runtime.membership.records import Offer
 from gossamer.runtime.membership.resuming import cause_of_rejoining
 from gossamer.runtime.membership.settings import FIRST_STEP_S
 from gossamer.runtime.membership.spec import NEWCOMERS_MAX
 from gossamer.runtime.membership.views import Notes
-from gossamer.runtime.participant import Participant
-from gossamer.runtime.peers import Peers
-from gossamer.runtime.workload import tally_of
+from gossamer.runtime.participant import Participant, Peers
+from gossamer.runtime.performance.goodput import Effort
+from gossamer.runtime.progress import tally_of
 from gossamer.training.devices import (
     current_device,
     device_thread,

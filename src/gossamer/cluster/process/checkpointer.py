@@ -41,13 +41,13 @@ from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.notices import notify, notify_once
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.membership.checkpoint_plan import INTERVAL_LEAST_S, SAVING_SHARE
-from gossamer.runtime.membership.drain import LONG_ROUND_S
 from gossamer.runtime.membership.lineage import ALL_SITES, INTERIM, whole_round
 from gossamer.runtime.membership.protocol import (
     CheckpointPlan,
     Rollback,
     View,
 )
+from gossamer.runtime.membership.stops import LONG_ROUND_S
 from gossamer.training.replica import Replica
 
 _UNMERGED_MAX = 2  # rounds of a site's steps that merged weights may lack, to be evaluated

@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from gossamer.runtime.measure.costs import Tally
+from gossamer.runtime.performance.costs import Tally
 
 _THREADS = Path("/proc/self/task")
 _CPU_FIELDS = slice(11, 15)  # of `stat`, after the name: the process's and its ended children's

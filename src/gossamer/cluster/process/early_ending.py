@@ -2,7 +2,7 @@
 
 All workers then have to end after the same round. This module is the worker's side: it sends the
 request, and pauses between rounds until the coordinator has chosen the last round; see
-`gossamer.runtime.membership.early_end`.
+`gossamer.runtime.membership.stops`.
 """
 
 import asyncio

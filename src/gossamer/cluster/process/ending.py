@@ -57,11 +57,11 @@ from gossamer.core.files.run_files import (
 )
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.ending.best_model import Bases, SavedBest
+from gossamer.runtime.ending.model_agreement import agree_on_model
 from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.membership.protocol import Entry
-from gossamer.runtime.model_agreement import agree_on_model
-from gossamer.runtime.state_transfer import digest
-from gossamer.runtime.transfer.best_model import Bases, SavedBest
+from gossamer.runtime.transfer.donor import digest
 from gossamer.training.replica import Replica
 
 _WRITING = "writing its results"

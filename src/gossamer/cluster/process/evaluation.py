@@ -21,8 +21,8 @@ from gossamer.core.metrics import NAMES_MAX, is_name
 from gossamer.core.tensors.values import is_finite
 from gossamer.events import HeldOut
 from gossamer.notices import notify
+from gossamer.runtime.measure.consensus import POSITIONS, sketch_parameters, sketch_predictions
 from gossamer.runtime.measure.pooled import Sums
-from gossamer.runtime.measure.sketches import POSITIONS, sketch_parameters, sketch_predictions
 from gossamer.runtime.membership.protocol import HeldOutLoss
 from gossamer.training.engine import Engine
 from gossamer.training.replica import EARLY_STEPS, Replica

@@ -17,8 +17,7 @@ from gossamer.errors import OutOfSync
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.measure.pooled import workers_named
-from gossamer.runtime.transfer.best_model import (
+from gossamer.runtime.ending.best_model import (
     Bases,
     Best,
     BestHistory,
@@ -28,8 +27,9 @@ from gossamer.runtime.transfer.best_model import (
     share_first,
     share_mean,
 )
+from gossamer.runtime.ending.held_zeros import Masks, lost_zeros, restore_zeros
+from gossamer.runtime.measure.pooled import workers_named
 from gossamer.runtime.transfer.fetch import REPEAT_S
-from gossamer.runtime.transfer.held_zeros import Masks, lost_zeros, restore_zeros
 
 
 class FinalExchanges:

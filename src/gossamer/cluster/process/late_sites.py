@@ -47,11 +47,16 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.measure.pooled import workers_named
 from gossamer.runtime.membership.protocol import View
-from gossamer.runtime.remainder import remainder_of, with_remainder
-from gossamer.runtime.syncer_link import SyncerLink
-from gossamer.runtime.syncer_start import pieces_of
-from gossamer.runtime.transfer.fetch import REPEAT_S, Fetcher, serve, serve_global
-from gossamer.runtime.transfer.pieces import WantedPiece, fetch_pieces
+from gossamer.runtime.transfer.fetch import (
+    REPEAT_S,
+    Fetcher,
+    WantedPiece,
+    fetch_pieces,
+    serve,
+    serve_global,
+)
+from gossamer.runtime.transfer.syncer_link import SyncerLink, remainder_of, with_remainder
+from gossamer.runtime.transfer.syncer_start import pieces_of
 from gossamer.training.layout import gather
 from gossamer.training.replica import Replica
 

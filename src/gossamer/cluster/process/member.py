@@ -13,7 +13,8 @@ from gossamer.cluster.process.saving import InThread
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.errors import OutOfSync
-from gossamer.runtime.membership.protocol import SiteTime, View
+from gossamer.runtime.membership.protocol import View
+from gossamer.runtime.performance.goodput import SiteTime
 from gossamer.training.replica import Replica
 
 

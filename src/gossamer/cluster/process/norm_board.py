@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.runtime.guard.peers import PeerNorms
+from gossamer.runtime.guard.history import PeerNorms
 from gossamer.runtime.membership.protocol import UpdateNorms
 
 _PAUSE_S = 0.1  # between two requests
@@ -20,7 +20,7 @@ _PAUSE_S = 0.1  # between two requests
 class StatusNormBoard:
     """Publishes a worker's update norms and reads the other workers', through the coordinator.
 
-    Implements `gossamer.runtime.guard.peers.NormBoard`.
+    Implements `gossamer.runtime.guard.history.NormBoard`.
 
     Args:
         timeout_s: the timeout of a request to the coordinator.

@@ -17,14 +17,13 @@ from gossamer.cluster.process.stream_claims import Broadcast, Gather, StreamClai
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
-from gossamer.runtime.membership.length import ends_at_multiples
+from gossamer.runtime.membership.spec import ends_at_multiples
 from gossamer.runtime.order.account import Account, division_from_json, stored_order
 from gossamer.runtime.order.cursor import Cursor, cursors_in, has_cursors
-from gossamer.runtime.order.division import Batching
+from gossamer.runtime.order.division import Batching, share
 from gossamer.runtime.order.messages import Claim, DataRequest, Grant
 from gossamer.runtime.order.queue import AsynchronousQueue, QueueSettings, StepQueue
 from gossamer.runtime.order.ranges import NONE, Ranges, Spans
-from gossamer.runtime.order.shares import share
 from gossamer.runtime.order.stream_places import STREAM, StreamRequest, first_place
 from gossamer.stored.programs import open_order
 from gossamer.training.replica import Replica

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from gossamer.cluster.process.needs import ProgramSizes
 from gossamer.cluster.process.position import Position
 from gossamer.notices import Channel
+from gossamer.runtime.ending.best_model import BestHistory
+from gossamer.runtime.ending.held_zeros import Masks
 from gossamer.runtime.membership.protocol import UsedRate
-from gossamer.runtime.transfer.best_model import BestHistory
-from gossamer.runtime.transfer.held_zeros import Masks
 from gossamer.training.step_hooks import WholeStep
 
 

@@ -10,8 +10,7 @@ from typing import Any
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.route import Route
 from gossamer.events import Rates
-from gossamer.runtime.membership.pair_selection import most_telling
-from gossamer.runtime.membership.protocol import PAIRS_REPORTED, PairRate
+from gossamer.runtime.membership.protocol import PAIRS_REPORTED, PairRate, most_telling
 
 _PAUSE_LEAST_S, _PAUSE_MAX_S = 5.0, 900.0
 _PAUSE_SHARE = 0.25  # of the time so far: all pairs of a run in each round would fill its log

@@ -13,16 +13,11 @@ from gossamer.cluster.progress_lines import ProgressPoint
 from gossamer.cluster.storage.journal import Journal
 from gossamer.core.metrics import EFFECTIVE_STEPS
 from gossamer.notices import notify
-from gossamer.runtime.measure.costs import Workload
-from gossamer.runtime.membership.protocol import (
-    PEERS_SHOWN,
-    Busy,
-    Effort,
-    ProgressReport,
-    UsedRate,
-)
-from gossamer.runtime.remedies import setup_of
-from gossamer.runtime.workload import model_size
+from gossamer.runtime.membership.protocol import PEERS_SHOWN, Busy, ProgressReport, UsedRate
+from gossamer.runtime.performance.costs import Workload
+from gossamer.runtime.performance.goodput import Effort
+from gossamer.runtime.performance.remedies import setup_of
+from gossamer.runtime.performance.workload import model_size
 
 
 @dataclass(eq=False, kw_only=True)

@@ -13,7 +13,8 @@ from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.core.files.run_files import MODEL, worker_name
 from gossamer.errors import RunFailed, TooLate
-from gossamer.runtime.membership.protocol import Peer, Role, View
+from gossamer.runtime.membership.protocol import Peer, View
+from gossamer.runtime.message_base import Role
 
 
 def finished_workers(view: View) -> list[Peer]:

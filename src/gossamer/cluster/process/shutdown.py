@@ -22,7 +22,7 @@ from gossamer.core.process.signals import GRACE_VARIABLE, grace_period_s
 from gossamer.core.units import format_duration
 from gossamer.decoupled.messages import Stopping, send
 from gossamer.notices import Channel, notify
-from gossamer.runtime.membership.drain import LONG_ROUND_S
+from gossamer.runtime.membership.stops import LONG_ROUND_S
 from gossamer.training.replica import Replica
 
 LEARNER_GRACE_S = 10.0  # beyond two rounds, where a signal sets no limit

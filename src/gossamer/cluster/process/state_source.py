@@ -32,11 +32,10 @@ from gossamer.errors import ConfigError, OutOfSync, PeerLost
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.membership.protocol import Entry
-from gossamer.runtime.remainder import Loan
-from gossamer.runtime.state_transfer import Donation, Keep, in_memory, pack
-from gossamer.runtime.syncer_link import SyncerLink
-from gossamer.runtime.syncer_start import serving_syncers
+from gossamer.runtime.transfer.donor import Donation, Keep, in_memory, pack
 from gossamer.runtime.transfer.fetch import Fetcher
+from gossamer.runtime.transfer.syncer_link import Loan, SyncerLink
+from gossamer.runtime.transfer.syncer_start import serving_syncers
 from gossamer.training.replica import Replica
 
 _LOADING = "loading a checkpoint"

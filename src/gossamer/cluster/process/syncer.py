@@ -76,14 +76,13 @@ from gossamer.runtime.identity.description import (
     describe_task,
     start_digest,
 )
+from gossamer.runtime.membership.ownership import repeated
 from gossamer.runtime.membership.protocol import ProgressReport, Status
 from gossamer.runtime.membership.records import Offer
-from gossamer.runtime.membership.shares import repeated
 from gossamer.runtime.memory import free_host_bytes
-from gossamer.runtime.remainder import NewestRemainder
-from gossamer.runtime.state_transfer import digest
-from gossamer.runtime.syncer_link import serve_learners
-from gossamer.runtime.syncer_start import SyncerStart
+from gossamer.runtime.transfer.donor import digest
+from gossamer.runtime.transfer.syncer_link import NewestRemainder, serve_learners
+from gossamer.runtime.transfer.syncer_start import SyncerStart
 from gossamer.training.layout import ParameterLayout, length_of
 from gossamer.training.replica import Replica
 

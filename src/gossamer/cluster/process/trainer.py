@@ -37,8 +37,10 @@ from gossamer.core.tensors.host_memory import return_unused_memory
 from gossamer.core.tensors.streams import used_here
 from gossamer.errors import ConfigError
 from gossamer.events import ProcessTotals
-from gossamer.runtime.membership.protocol import Age, ArithmeticTime, Busy, Effort
+from gossamer.runtime.membership.protocol import Age, Busy
 from gossamer.runtime.participant import Stopped
+from gossamer.runtime.performance.costs import ArithmeticTime
+from gossamer.runtime.performance.goodput import Effort
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import SideStream
 from gossamer.training.engine import Engine, check_points

@@ -25,7 +25,7 @@ from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.runtime.membership.spec import Moments, SharedSettings
 from gossamer.runtime.memory import free_host_bytes
-from gossamer.runtime.syncer_start import postponed_weights
+from gossamer.runtime.transfer.syncer_start import postponed_weights
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 

@@ -76,12 +76,9 @@ from gossamer.events import Boundary, Joined, SettingsChanged
 from gossamer.notices import NoticeRecord, notify
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.data_balance import activity_with_work
-from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.judge import is_guarded
 from gossamer.runtime.membership.protocol import (
     Busy,
-    Effort,
     Entry,
     LeaveCause,
     ProgressReport,
@@ -89,12 +86,13 @@ from gossamer.runtime.membership.protocol import (
     View,
 )
 from gossamer.runtime.membership.records import Offer
-from gossamer.runtime.patience import Patience
-from gossamer.runtime.shared_start import share_start
-from gossamer.runtime.state_transfer import Donation
-from gossamer.runtime.syncer_link import SyncerLink
-from gossamer.runtime.syncer_start import serving_syncers
-from gossamer.runtime.worker import Worker
+from gossamer.runtime.messaging.patience import Patience
+from gossamer.runtime.performance.goodput import Effort
+from gossamer.runtime.transfer.donor import Donation, Donor
+from gossamer.runtime.transfer.shared_start import share_start
+from gossamer.runtime.transfer.syncer_link import SyncerLink
+from gossamer.runtime.transfer.syncer_start import serving_syncers
+from gossamer.runtime.worker import Worker, activity_with_work
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports

@@ -4,7 +4,7 @@ from statistics import fmean
 
 from gossamer.cluster.process.position import DataPlan
 from gossamer.cluster.process.program_hooks import ProgramHooks
-from gossamer.runtime.measure.costs import Workload
+from gossamer.runtime.performance.costs import Workload
 from gossamer.training.settings import Training
 
 

@@ -21,7 +21,7 @@ from gossamer.cluster.relay.protocol import (
     failure_of,
     packed,
 )
-from gossamer.runtime.membership.protocol import Message
+from gossamer.runtime.message_base import Message
 
 _BROKEN = (OSError, aio.AioRpcError, aio.BaseError, asyncio.InvalidStateError)
 _LINGER_S = 10.0  # for the last bytes of one direction, after the other one has ended

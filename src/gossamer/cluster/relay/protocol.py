@@ -27,8 +27,9 @@ from gossamer.cluster.net.channels import caller_of, open_channel
 from gossamer.cluster.net.revocations import host_name
 from gossamer.errors import ConfigError
 from gossamer.printing import printable
-from gossamer.runtime.membership.protocol import Identity, Message, Short
+from gossamer.runtime.membership.protocol import Identity
 from gossamer.runtime.membership.spec import DEADLINE_S, KEEPALIVE_S
+from gossamer.runtime.message_base import Message, Short
 
 RELAY, TUNNEL = "gossamer.Relay", "gossamer.Tunnel"
 FRAME_BYTES = 128 << 10  # progress shows in whole frames, and each takes time in the event loop

@@ -6,7 +6,8 @@ from gossamer.core.files.checkpoint_folders import check_version, partial_of
 from gossamer.core.files.run_files import BEST_RECORD, WORKER_GLOB
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
-from gossamer.runtime.membership.protocol import BestRound, BestVerdict, Message
+from gossamer.runtime.membership.protocol import BestRound, BestVerdict
+from gossamer.runtime.message_base import Message
 
 SCHEMA_VERSION = 1
 NO_BEST = (

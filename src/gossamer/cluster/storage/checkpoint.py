@@ -678,7 +678,7 @@ class WorkerCheckpoints(Checkpoints):
         return _state(path, blank, vectors | below("state.", others), document)
 
     def load_anchor(self, replica: Replica) -> Tensor | None:
-        """See `gossamer.runtime.syncer_link.SyncerLink`."""
+        """See `gossamer.runtime.transfer.syncer_link.SyncerLink`."""
 
         def read(number: int) -> Tensor | None:
             saved = self._tensors(number)

@@ -11,8 +11,7 @@ from gossamer.core.files.metrics_file import MetricsFile
 from gossamer.errors import CheckpointError, UnknownVersion
 from gossamer.events import ENDINGS, INCIDENTS, NOTICES
 from gossamer.notices import notify
-from gossamer.runtime.membership.goodput import DISCARDED
-from gossamer.runtime.membership.protocol import SiteTime
+from gossamer.runtime.performance.goodput import DISCARDED, SiteTime
 
 _EARLY_MAX = 1000  # events kept from before the process has a state
 _HAS_STATE = ("joined", "boundary", "back", "merged", "end")

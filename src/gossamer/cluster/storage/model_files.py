@@ -20,7 +20,8 @@ from gossamer.cluster.storage.checkpoint import EVALUATES_ANCHOR, SHARED_MODEL, 
 from gossamer.comm.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.core.files.checkpoint_folders import STATE, complete
 from gossamer.core.files.run_files import BEST_RECORD, ROUND_PREFIX, TEMPLATE
-from gossamer.runtime.membership.protocol import Counter, Index, Message, Short
+from gossamer.runtime.membership.protocol import Index
+from gossamer.runtime.message_base import Counter, Message, Short
 
 BLOCK_BYTES = 1 << 19
 _PIECES_MAX = 1 << 13  # of a file, so that their checksums fit into one message

@@ -7,8 +7,8 @@ of large payloads bypass gRPC (`data_path`).
 
 A worker knows its peers by their certificates. Without certificates everything stays on loopback.
 
-`gossamer.runtime.transport` states the rules, and `tests/harnesses/conformance` checks them on the
-simulated network and on gRPC.
+`gossamer.runtime.messaging.transport` states the rules, and `tests/harnesses/conformance` checks
+them on the simulated network and on gRPC.
 """
 
 import asyncio
@@ -49,8 +49,8 @@ from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
-from gossamer.runtime.mailbox import Average
-from gossamer.runtime.transport import Transport
+from gossamer.runtime.messaging.mailbox import Average
+from gossamer.runtime.messaging.transport import Transport
 from gossamer.training.sharding import ShardGroup
 
 _RPCS_MAX = 4096
@@ -62,7 +62,7 @@ _AHEAD_LEAST = 16 << 20  # for paths that are not measured yet, or only carry ch
 
 
 class GrpcTransport(Transport, Mail):
-    """One worker's end of the message service; see `gossamer.runtime.transport` for its rules.
+    """One worker's end of the message service; see `gossamer.runtime.messaging.transport` for its rules.
 
     Args:
         worker: this process's peer id.

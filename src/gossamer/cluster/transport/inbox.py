@@ -16,7 +16,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.wire import Header, Reason, Refused, new_payload
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost, check
-from gossamer.runtime.mailbox import Incoming, Key, Mailbox
+from gossamer.runtime.messaging.mailbox import Incoming, Key, Mailbox
 
 _CONTROL_UNTAKEN = 16 << 20
 

@@ -18,7 +18,7 @@ from gossamer.cluster.transport.sender import Sending
 from gossamer.cluster.transport.wire import Header, Reason, Refused
 from gossamer.decoupled.letters import Letter
 from gossamer.errors import CommError, LinkFailed, PeerLost, check
-from gossamer.runtime.letterbox import Letterbox, LetterKey
+from gossamer.runtime.messaging.letterbox import Letterbox, LetterKey
 
 Key = tuple[int, str, int]  # receiver, kind, part
 

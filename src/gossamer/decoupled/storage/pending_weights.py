@@ -1,7 +1,7 @@
 """The fragments that a new syncer merges before it has their weights.
 
 Answers and updates are differences, so a merge needs no weights. Until a fragment's have come from
-a learner (`gossamer.runtime.syncer_start`), the syncer's values of it mean nothing:
+a learner (`gossamer.runtime.transfer.syncer_start`), the syncer's values of it mean nothing:
 
 - Its updates have no checksum, and the newest stay in memory. They bring the fetched weights up to
   date, and also a learner that has missed some.

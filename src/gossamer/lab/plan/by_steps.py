@@ -11,7 +11,7 @@ from gossamer.lab.plan.estimate import RunEstimate, alone
 from gossamer.lab.plan.evidence import is_long
 from gossamer.lab.plan.fewer_sites import FewerSites, Subset, default_run, fewer_sites, subsets_of
 from gossamer.lab.plan.question import Question, build_question
-from gossamer.runtime.measure.epoch_factor import KINDS, Kind
+from gossamer.runtime.performance.epoch_factor import KINDS, Kind
 
 # With a measured step, tokens and GPUs cancel out; and the program is known to fit a host.
 _STEP_TOKENS = 2**40

@@ -13,7 +13,7 @@ from gossamer.lab.plan.estimate import all_reduce_cost
 from gossamer.lab.plan.evidence import is_long
 from gossamer.lab.plan.model import lora_count
 from gossamer.lab.plan.question import Question
-from gossamer.runtime.measure.epoch_factor import Kind
+from gossamer.runtime.performance.epoch_factor import Kind
 from gossamer.sim.network.paths import SimPaths
 
 OVERLAP = 1 / 3  # of a step hides its all-reduces: the second of two backward passes

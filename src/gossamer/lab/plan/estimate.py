@@ -44,11 +44,11 @@ from gossamer.lab.plan.transfers import WeightTransfers, weight_transfers
 from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
 from gossamer.methods.base import Method
 from gossamer.methods.fitted_gossip import FittedGossip
-from gossamer.runtime.bottlenecks import PERIODS
 from gossamer.runtime.host_budget import Needs
-from gossamer.runtime.measure.epoch_factor import Kind, MergePattern, epoch_factors
 from gossamer.runtime.measure.settings import Measure
-from gossamer.runtime.remedies import EACH_STEP, merges_fragments
+from gossamer.runtime.performance.bottlenecks import PERIODS
+from gossamer.runtime.performance.epoch_factor import Kind, MergePattern, epoch_factors
+from gossamer.runtime.performance.remedies import EACH_STEP, merges_fragments
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
 from gossamer.sim.listener import Listener
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S

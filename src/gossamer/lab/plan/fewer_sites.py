@@ -11,7 +11,7 @@ from gossamer.lab.plan.estimate import RunEstimate, alone, estimate
 from gossamer.lab.plan.links import site_rates
 from gossamer.lab.plan.question import Question
 from gossamer.methods import RECOMMENDED
-from gossamer.runtime.measure.epoch_factor import Kind
+from gossamer.runtime.performance.epoch_factor import Kind
 
 Outcome = Literal["sooner", "unclear"]
 

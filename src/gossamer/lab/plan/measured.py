@@ -10,8 +10,7 @@ from gossamer.lab.plan.launch_times import FIRST_LOGINS_S, download_s
 from gossamer.lab.plan.links import network_of_pairs
 from gossamer.lab.plan.model import PARAMETERS_MIN
 from gossamer.lab.plan.question import CORES_MIN, Question
-from gossamer.runtime.measure.alone import TimeAlone
-from gossamer.runtime.measure.trial import Trial
+from gossamer.runtime.performance.alone import TimeAlone, Trial
 from gossamer.sim.network.settings import Network
 
 _DIVIDED_SHARE_MAX = 0.99  # of a whole step: a question needs a part that shrinks with the batch

@@ -16,7 +16,7 @@ from gossamer.methods.base import Method
 from gossamer.runtime.host_budget import Needs, checkpoints_wanted, log_bytes, total
 from gossamer.runtime.membership.checkpoint_plan import SMALL_MODEL_BYTES, rounds_between
 from gossamer.runtime.memory import plan_memory, syncer_peak_bytes, syncer_state_bytes
-from gossamer.runtime.remedies import merges_fragments
+from gossamer.runtime.performance.remedies import merges_fragments
 from gossamer.training.settings import Training
 
 _STATE = "the method's state"

@@ -34,8 +34,8 @@ from gossamer.lab.plan.model import PlannedModel, lora_count, planned_model
 from gossamer.lab.plan.rank_costs import CPU_COPIES_S_PER_PARAMETER
 from gossamer.notices import notify_once
 from gossamer.runtime.default_syncers import SITES_MIN
-from gossamer.runtime.measure.epoch_factor import Kind
 from gossamer.runtime.membership.settings import Interval
+from gossamer.runtime.performance.epoch_factor import Kind
 from gossamer.sim.compute import BYTES_PER_VALUE, DISK_BYTES_PER_S, PayloadDtype, Timing
 from gossamer.sim.network.settings import Network, PairLink, RelayLink
 from gossamer.training.scaling.step_plan import StepPlan

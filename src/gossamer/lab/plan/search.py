@@ -18,7 +18,7 @@ from gossamer.lab.plan.estimate import (
 from gossamer.lab.plan.evidence import INNER_STEPS_MAX
 from gossamer.lab.plan.question import Question
 from gossamer.methods import RECOMMENDED
-from gossamer.runtime.remedies import EACH_STEP
+from gossamer.runtime.performance.remedies import EACH_STEP
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype
 
 SEARCHED = {"inner_steps", "payload_dtype"}

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from gossamer.comm.codec.registry import codec_of
 from gossamer.lab.plan.question import Question
 from gossamer.methods.base import Method
-from gossamer.runtime.transfer.final_tensors import DIFFERENCE_CODEC
+from gossamer.runtime.ending.final_tensors import DIFFERENCE_CODEC
 from gossamer.sim.compute import BYTES_PER_VALUE
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths

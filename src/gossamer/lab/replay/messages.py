@@ -10,8 +10,8 @@ from gossamer.comm.context import Outgoing, Transfer
 from gossamer.comm.tags import Tag
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.errors import TimedOut
-from gossamer.runtime.mailbox import Average
-from gossamer.runtime.transport import Transport
+from gossamer.runtime.messaging.mailbox import Average
+from gossamer.runtime.messaging.transport import Transport
 
 
 class PartId(NamedTuple):

@@ -19,12 +19,11 @@ from gossamer.lab.replay.messages import MessageStore, PartId, StoreEndpoint
 from gossamer.lab.replay.replayer import TapeReplayer
 from gossamer.lab.replay.tapes import Reader, TapedPart
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.donor import join_tag
 from gossamer.runtime.membership.member_log import MemberLog
 from gossamer.runtime.membership.protocol import Entry
 from gossamer.runtime.progress import Progress
-from gossamer.runtime.remainder import Loan, as_joiner, remainder_of
-from gossamer.runtime.state_transfer import Donation, accept, donate, pack
+from gossamer.runtime.transfer.donor import Donation, accept, donate, join_tag, pack
+from gossamer.runtime.transfer.syncer_link import Loan, as_joiner, remainder_of
 from gossamer.sim.disks import MemoryCheckpoint
 from gossamer.training.engine import Engine
 from gossamer.training.layout import gather, scatter

@@ -17,7 +17,8 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, CommError, ConfigError
 from gossamer.runtime.interfaces import Key
-from gossamer.runtime.membership.protocol import Counter, Index, Role
+from gossamer.runtime.membership.protocol import Index
+from gossamer.runtime.message_base import Counter, Role
 from gossamer.stored.tapes import release_of_tape
 
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`

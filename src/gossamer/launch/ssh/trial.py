@@ -17,7 +17,7 @@ from gossamer.launch.ssh.host import processes, trials
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.starting.start import Start
 from gossamer.notices import DETAIL_CODES_VARIABLE, details_to, notify
-from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
+from gossamer.runtime.performance.alone import TRIAL_VARIABLE, Trial
 
 _FIGURES = "trial.json"  # in the coordinator's folder
 _POLL_S = 0.5

@@ -41,9 +41,9 @@ from gossamer.program.ranks.commands import (
 )
 from gossamer.program.state.optimizer import UserMoments
 from gossamer.program.state.state_device import STEPS_MEASURED
+from gossamer.runtime.ending.held_zeros import Masks
 from gossamer.runtime.measure.pooled import Sums
 from gossamer.runtime.membership.protocol import OwnData
-from gossamer.runtime.transfer.held_zeros import Masks
 from gossamer.training.devices import to_device
 from gossamer.training.forward_passes import log_probabilities
 from gossamer.training.layout import new_like

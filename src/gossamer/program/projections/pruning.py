@@ -2,7 +2,7 @@
 
 `ZeroMasks` is for the final model of a loop that prunes inside an optimizer or a compiled step. A
 merge moves such weights a little, and the loop's next step sets them to zero again. No step follows
-the last merge, so the run needs their masks (`gossamer.runtime.transfer.held_zeros`). A site's last
+the last merge, so the run needs their masks (`gossamer.runtime.ending.held_zeros`). A site's last
 step is not known in advance, so the masks are renewed before each merge.
 
 `PrunedWeights` is for weights that a loop has pruned once, and then holds only by masking

@@ -29,7 +29,6 @@ from gossamer.program.loaders import PreparedLoader
 from gossamer.program.loaders.comparison import sample_or_warn
 from gossamer.program.options import Options, ask_coordinator
 from gossamer.program.ranks.site import Site
-from gossamer.runtime.membership.length import rounds_for
 from gossamer.runtime.membership.lineage import is_abandoned
 from gossamer.runtime.membership.protocol import (
     SERIES_REPORTED,
@@ -42,6 +41,7 @@ from gossamer.runtime.membership.protocol import (
     SiteData,
     Stage,
 )
+from gossamer.runtime.membership.spec import rounds_for
 from gossamer.runtime.order.account import division_from_json
 from gossamer.training.scaling.step_plan import StepPlan
 

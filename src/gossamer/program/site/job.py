@@ -24,11 +24,11 @@ from gossamer.program.ending.saving import save_user_model
 from gossamer.program.engine.proxy import EngineProxy
 from gossamer.program.state.models import changed_names
 from gossamer.program.state.optimizer import UserOptimizer
-from gossamer.runtime.data_balance import DatasetSize
-from gossamer.runtime.measure.costs import Tally, Workload
+from gossamer.runtime.measure.data_balance import DatasetSize
 from gossamer.runtime.membership.protocol import OwnData, View
 from gossamer.runtime.membership.settings import Interval
 from gossamer.runtime.membership.spec import Moments, SharedSettings
+from gossamer.runtime.performance.costs import Tally, Workload
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.step_hooks import WholeStep

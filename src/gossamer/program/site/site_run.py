@@ -83,13 +83,13 @@ from gossamer.program.state.zero_engines import (
     optimizer_and_scheduler,
 )
 from gossamer.program.watchdog.watchdog import NetworkThread, RankWatchdog
+from gossamer.runtime.ending.best_model import BestHistory
 from gossamer.runtime.membership.protocol import (
     HeldOutLoss,
     MetricSeriesPart,
 )
 from gossamer.runtime.memory import free_bytes
 from gossamer.runtime.order.queue import StepQueue
-from gossamer.runtime.transfer.best_model import BestHistory
 from gossamer.training.model.norm_statistics import norm_layers
 from gossamer.training.scaling.step_plan import StepPlan
 

@@ -2,7 +2,7 @@
 
 Averaging EMAs between sites like buffers would be most of each round's traffic. Instead each site
 updates its EMAs from its own weights, which follow the run's, and they are merged only at the end
-(`gossamer.runtime.transfer.final_ema`). Checkpoints get them as named tensors in `Replica.kept`,
+(`gossamer.runtime.ending.final_ema`). Checkpoints get them as named tensors in `Replica.kept`,
 and so may joining workers.
 
 An EMA should average over as many examples as when the program trains on its own. If one step of a

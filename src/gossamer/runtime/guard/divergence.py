@@ -3,9 +3,7 @@
 import math
 from statistics import median_low
 
-from gossamer.runtime.guard.history import UpdateHistory
-from gossamer.runtime.guard.peers import NormBoard
-from gossamer.runtime.guard.trial import Trial
+from gossamer.runtime.guard.history import NormBoard, Trial, UpdateHistory
 
 RISE = 10.0
 _APART = 3.0  # the factor by which one site's loss has risen more than its peers'

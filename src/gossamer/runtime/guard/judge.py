@@ -27,9 +27,7 @@ from gossamer.errors import UpdatesRejected
 from gossamer.events import Diverged, UpdateRejected, UpdatesJumped
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.divergence import STEADY_STEPS, LossWatch
-from gossamer.runtime.guard.history import UpdateHistory
-from gossamer.runtime.guard.peers import NormBoard, PeerNorms
-from gossamer.runtime.guard.trial import RISEN, Trial
+from gossamer.runtime.guard.history import RISEN, NormBoard, PeerNorms, Trial, UpdateHistory
 from gossamer.runtime.membership.protocol import UpdateNorms
 from gossamer.runtime.membership.spec import RunSpec
 from gossamer.runtime.progress import Progress

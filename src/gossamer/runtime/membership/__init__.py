@@ -1,11 +1,15 @@
 """The coordinator's decisions: who takes part in which round, and where a joiner gets its state.
 
-`state_machine` has `Membership`, which has no clock, network or disk; the simulator and the cluster
-runtime both host it. `records` holds what is known of each process, and `member_log` the members of
-each round. `eviction` and `drain` decide who has to leave, and `exchanges` detects a run that has
-split. `protocol` has the messages, `fingerprints` what these tell of examples, `views` what
-processes and users are shown, `pair_selection` which pairs' rates fit into a message, `spec` and
-`settings` the run's constants, and `persistence` the stored form.
+Start at `state_machine`. Its `Membership` has no clock, network or disk, and both runtimes host it.
 
-It may import `comm` and the layers below that, but not `methods` or `runtime`.
+- `spec`, `settings`: the run's constants. `protocol`: the messages, with `sent_events` and
+  `fingerprints` for some of their fields.
+- `records`, `member_log`: what is known of each process, and the members of each round;
+  `persistence`: their stored form.
+- `donors`, `ownership`: who gives a joiner its state, and which syncer merges a fragment.
+- `eviction`, `stops`, `absence`: who has to leave, who leaves in order, and who stays away.
+- `checkpoint_plan`, `lineage`, `resuming`, `rollback`: the rounds to save, keep and go back to.
+- `views`, `troubles`: what processes and users are shown; `exchanges`: a run that has split.
+
+It imports nothing of a worker, such as `context` or `transfer`.
 """

@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from typing import Any
 
-from gossamer.runtime.measure.costs import Bill
 from gossamer.runtime.membership.lineage import last_generation
 from gossamer.runtime.membership.member_log import MemberLog
 from gossamer.runtime.membership.protocol import (
@@ -20,6 +19,7 @@ from gossamer.runtime.membership.resuming import SavedRounds
 from gossamer.runtime.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
 from gossamer.runtime.membership.views import status_of, verdict_on
+from gossamer.runtime.performance.costs import Bill
 from gossamer.stored.endings import current_early_end
 
 _ASKS_AGAIN = "the coordinator has lost its file, and asks for its checkpoints again"

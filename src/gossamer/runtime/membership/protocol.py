@@ -4,9 +4,12 @@ On the wire a message is JSON, `{"protocol": N, "kind": "join", "body": {...}}`.
 wrong types, numbers out of range and absurd sizes are refused before anything looks at them. The
 envelope and the body of a `Refusal` stay as they are in every version, so that two versions can
 tell each other what is wrong.
+
+The number of pairs whose rates a report or a status carries is bounded; `most_telling` chooses.
 """
 
 import json
+import math
 from collections.abc import Iterable
 from enum import IntEnum
 from functools import cached_property
@@ -14,8 +17,6 @@ from typing import Annotated, Any, Literal
 
 from pydantic import (
     AfterValidator,
-    BaseModel,
-    ConfigDict,
     Field,
     JsonValue,
     ValidationError,
@@ -27,14 +28,25 @@ from pydantic import (
 from gossamer.core.metrics import NAMES_MAX
 from gossamer.core.settings import explain
 from gossamer.printing import printable
-from gossamer.runtime.measure.costs import Tally, Workload
 from gossamer.runtime.measure.site_shares import SiteShare
-from gossamer.runtime.measure.verdict import Verdict
 from gossamer.runtime.membership.fingerprints import Fingerprint, coarse
 from gossamer.runtime.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.runtime.membership.sent_events import SENT
 from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S, Interval, StateOn
+from gossamer.runtime.message_base import (
+    SHORT_MAX,
+    Counter,
+    Message,
+    Positive,
+    Role,
+    Seconds,
+    Short,
+    Text,
+)
 from gossamer.runtime.order.messages import Answer, Claim
+from gossamer.runtime.performance.costs import ArithmeticTime, ModelSize, RoundSums
+from gossamer.runtime.performance.goodput import Effort, SiteTime
+from gossamer.runtime.performance.verdict import Verdict
 from gossamer.stored.stores import open_site_data
 
 PROTOCOL = 15  # raised with each release that changes a message
@@ -69,23 +81,15 @@ MARK_DIGITS = 8
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 FILES_COMPARED = 128  # of a program
 STAMP = r"[0-9]{8}-[0-9]{6}"  # see `launch.later_runs`
-_SHORT_MAX = 256
 _BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?$"
 _COMPARED = ("configuration", "task")  # fields with settings, which must arrive as they are
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
-Counter = Annotated[int, Field(ge=0, lt=1 << 53)]
-Positive = Annotated[int, Field(ge=1, lt=1 << 53)]
 RoundOrNone = Annotated[int, Field(ge=-1, lt=1 << 53)]  # -1: before the first
-Seconds = Annotated[float, Field(ge=0)]
-Short = Annotated[str, Field(max_length=_SHORT_MAX)]
-Text = Annotated[str, AfterValidator(lambda text: text[:2048])]  # for people: cut, not refused
 _Weight = Annotated[float, Field(ge=0)]
 _SumAndCount = tuple[float, _Weight]
 Identity = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
 Stamp = Annotated[str, Field(pattern=f"^({STAMP})?$")]
-
-Role = Literal["worker", "syncer"]
 # waiting    joined; the run has not begun, or no donor is free
 # joining    a donor's state is on its way
 # running    takes part
@@ -99,12 +103,6 @@ TroubleKind = Literal["lost", "silent", "stalled", "cut off", "waiting"]
 LeaveCause = Literal[
     "finished", "drained", "stopped", "error", "non_finite", "out_of_sync", "reopening"
 ]
-
-
-class Message(BaseModel):
-    """Base of all messages."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
 
 
 class Refusal(Message):
@@ -484,7 +482,7 @@ class Peer(Message):
     machine: Short = ""  # see `JoinRequest`
     network: Short = ""  # likewise
     busy: Busy | None = None  # unless it is over within a moment
-    retired: bool = False  # see `runtime.membership.retirement`
+    retired: bool = False  # see `runtime.membership.absence`
 
 
 class Entry(Message):
@@ -539,7 +537,7 @@ class LogState(Message):
 
 
 class EarlyEnd(Message):
-    """A worker's request to end the run; see `runtime.membership.early_end`."""
+    """A worker's request to end the run; see `runtime.membership.stops`."""
 
     worker: Index
     reason: Text  # empty if nobody has asked, but all loops have ended
@@ -706,73 +704,6 @@ class Figures(Message):
     transfer: TransferState | None = None
 
 
-class Effort(Message):
-    """The times of one process since its first round; see `runtime.membership.goodput`."""
-
-    process: Short  # tells it from the others that have had its peer id
-    time_s: Seconds
-    useful_s: float  # of training whose work was not discarded or lost; a syncer only discards
-    settled_s: float  # the same at its last boundary: a crash loses the rest
-    rounds: Counter  # completed at that boundary
-    round_s: float  # useful time of the round before it
-    tally: Tally = Tally()
-    workload: Workload | None = None  # of a worker
-    first_step: Counter = 0  # the run's, when this process began
-    step: Counter = 0
-    gpu_id: Short = ""  # of a worker's first rank
-
-
-class RoundSums(Message):
-    """Sums over the whole rounds of a worker's process; see `runtime.bottlenecks`."""
-
-    rounds: Counter
-    train_s: Seconds = 0.0
-    blocked_s: Seconds = 0.0
-    hidden_s: Seconds = 0.0  # of the training, with a wait for peers behind it
-    discarded_s: float = 0.0
-    sent_bytes: float = 0.0
-    pair_bytes: float = 0.0  # to the peer that got the most in each round
-    merges: tuple[float, float] = (0.0, 0.0)  # of its fragments, and the steps in them
-    sizes_merges: bool = False  # they become partial where the links are slow
-
-
-class ArithmeticTime(Message):
-    """The time that a process has spent computing, until `at_s` on its clock.
-
-    Args:
-        total_s: in its method's arithmetic, with the waits for a core.
-        cpu_s: a syncer's CPU time for each of its cores, or that of its event loop if that is more.
-            It includes the messages.
-    """
-
-    total_s: Seconds = 0.0
-    cpu_s: Seconds = 0.0
-    at_s: float = 0.0
-
-
-class ModelSize(Message):
-    """The number of values that workers exchange, and their bytes without a codec."""
-
-    numel: Annotated[int, Field(gt=0)]
-    num_bytes: Annotated[float, Field(gt=0)]
-    is_mostly_frozen: bool = False  # see `ParameterLayout`
-
-
-class SiteTime(Message):
-    """The time of one site or several, and the part of it whose work reaches the model."""
-
-    useful_s: float = 0.0
-    time_s: Seconds = 0.0
-
-    def __add__(self, other: SiteTime) -> SiteTime:
-        return SiteTime(useful_s=self.useful_s + other.useful_s, time_s=self.time_s + other.time_s)
-
-    @property
-    def goodput(self) -> float | None:
-        """Return the useful share of the time; None if no time has passed."""
-        return min(1.0, max(0.0, self.useful_s / self.time_s)) if self.time_s else None
-
-
 class PairRate(Message):
     """The path between two processes, and the rate that payload has recently achieved on it."""
 
@@ -814,7 +745,7 @@ class ProgressReport(Figures):
     in_vain_s: Annotated[tuple[tuple[Index, Seconds], ...], Field(max_length=PEERS_SHOWN)] = ()
     blame: Blame | None = None  # in this round
     step_offset: int | None = None  # see `Reserved`; None: it has no state yet
-    asks_to_end: Text | None = None  # the reason; see `runtime.membership.early_end`
+    asks_to_end: Text | None = None  # the reason; see `runtime.membership.stops`
     holds_at: Counter | None = None  # the boundary that it does not pass until that is decided
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
     pairs_left_out: Index = 0
@@ -835,7 +766,7 @@ class Report(ProgressReport, FromProcess):
 
 
 class Sketch(FromProcess):
-    """A small sample of a worker's replica at a boundary; see `runtime.measure.sketches`."""
+    """A small sample of a worker's replica at a boundary; see `runtime.measure.consensus`."""
 
     round: Counter
     parameters: tuple[float, ...]
@@ -1029,7 +960,7 @@ class WorkerStatus(Figures):
     waits_for: tuple[Index, ...] = ()  # peers behind it in its round, or unreachable
     unreached: tuple[Index, ...] = ()
     goodput: float | None = None  # over all its processes; None: it has not trained
-    retired: bool = False  # see `runtime.membership.retirement`
+    retired: bool = False  # see `runtime.membership.absence`
     saved_round: Counter = 0  # the newest that it has reported since the run last began
     has_model: bool = False  # see `Saving`
 
@@ -1123,7 +1054,7 @@ class Status(Message):
     delivery: Text = ""  # the progress of the model's way to the coordinator, while that lasts
     is_undelivered: bool = False  # the `failure` is only of that way
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
-    pairs_left_out: Counter = 0  # see `runtime.membership.pair_selection`
+    pairs_left_out: Counter = 0  # see `runtime.membership.protocol`
     goodput: float | None = None  # of all sites; None: nobody has trained
     verdict: Verdict | None = None  # likewise
     left_s: Seconds | None = None  # until the last step, by the present pace; None: not known yet
@@ -1293,7 +1224,7 @@ def _envelope(data: bytes) -> tuple[dict[str, Any], str]:
 def _without_control_codes(value: Any, exempt: tuple[str, ...] = ()) -> Any:
     """Return received JSON with escapes for control codes, as any text may reach a terminal."""
     if isinstance(value, str):
-        return printable(value)[: _SHORT_MAX if len(value) <= _SHORT_MAX else None]
+        return printable(value)[: SHORT_MAX if len(value) <= SHORT_MAX else None]
     if isinstance(value, list):
         return [_without_control_codes(item) for item in value]
     if isinstance(value, dict):
@@ -1310,3 +1241,15 @@ def _validated[M: Message](body: str, kind: type[M]) -> M:
     except ValidationError as error:
         text = f"{NAMES[kind]}: {explain(error, kind)}"
         raise MalformedMessage("malformed", text[:500]) from None
+
+
+def most_telling(pairs: Iterable[PairRate], most: int) -> tuple[PairRate, ...]:
+    """Return at most `most` pairs: for half of them the slowest, then relayed ones, then slow ones.
+
+    They are sorted by source and destination.
+    """
+    by_rate = sorted(pairs, key=lambda p: math.inf if p.bytes_per_s is None else p.bytes_per_s)
+    num_slowest = sum(pair.bytes_per_s is not None for pair in by_rate[: most // 2])
+    others = sorted(by_rate[num_slowest:], key=lambda pair: pair.path != "relayed")
+    chosen = [*by_rate[:num_slowest], *others][:most]
+    return tuple(sorted(chosen, key=lambda pair: (pair.source, pair.destination)))

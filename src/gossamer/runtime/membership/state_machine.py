@@ -36,7 +36,15 @@ from typing import Any
 from gossamer.events import Declined
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.membership import ownership
+from gossamer.runtime.membership.absence import Attendance, overstayed, retire_syncers
 from gossamer.runtime.membership.checkpoint_plan import first_plan, revised, with_uploads
+from gossamer.runtime.membership.donors import (
+    awaits_syncer,
+    blame_donor,
+    choose_donor,
+    choose_lender,
+    has_nothing_to_add,
+)
 from gossamer.runtime.membership.eviction import (
     choose_eviction,
     cut_from,
@@ -47,15 +55,12 @@ from gossamer.runtime.membership.eviction import (
     of_overdue,
 )
 from gossamer.runtime.membership.exchanges import split_of
-from gossamer.runtime.membership.goodput import Accounts
 from gossamer.runtime.membership.lineage import last_generation, restrict
 from gossamer.runtime.membership.member_log import MemberLog
-from gossamer.runtime.membership.missing_sites import Attendance
 from gossamer.runtime.membership.protocol import (
     LEAD_ROUNDS,
     CheckpointPlan,
     EarlyEnd,
-    Effort,
     Entry,
     Figures,
     FromProcess,
@@ -74,14 +79,9 @@ from gossamer.runtime.membership.records import (
     MemberRecord,
     Suspicion,
     allow_to_follow,
-    awaits_syncer,
-    blame_donor,
     check_result,
     check_vacant,
-    choose_donor,
-    choose_lender,
     find_peer_id,
-    has_nothing_to_add,
     is_superseded,
     new_records,
     overdue,
@@ -95,8 +95,8 @@ from gossamer.runtime.membership.resuming import (
     lost_before_reopening,
     newest_state,
 )
-from gossamer.runtime.membership.retirement import overstayed, retire_syncers
 from gossamer.runtime.membership.spec import EventRefused, Ping, RunSpec
+from gossamer.runtime.performance.goodput import Accounts, Effort
 
 KEPT_LOSSES = 32
 RETURN_S = 15.0  # within which workers that train find a coordinator that has lost its store

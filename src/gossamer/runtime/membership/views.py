@@ -4,13 +4,10 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from gossamer.printing import with_machine
-from gossamer.runtime.measure.costs import Bill, RunCosts
-from gossamer.runtime.measure.verdict import Verdict, verdict_of
 from gossamer.runtime.membership.checkpoint_plan import newest_kept
+from gossamer.runtime.membership.donors import awaits_syncer
 from gossamer.runtime.membership.eviction import cut_from, link_advice
-from gossamer.runtime.membership.futile_wait import is_futile, patience_s
 from gossamer.runtime.membership.lineage import last_generation
-from gossamer.runtime.membership.pair_selection import most_telling
 from gossamer.runtime.membership.protocol import (
     PAIRS_SHOWN,
     Age,
@@ -20,15 +17,14 @@ from gossamer.runtime.membership.protocol import (
     Trouble,
     View,
     WorkerStatus,
+    most_telling,
 )
-from gossamer.runtime.membership.records import (
-    MemberRecord,
-    awaits_syncer,
-    rounds_to_resume_from,
-    workers_of,
-)
+from gossamer.runtime.membership.records import MemberRecord, rounds_to_resume_from, workers_of
+from gossamer.runtime.membership.rollback import is_futile, patience_s
 from gossamer.runtime.membership.spec import RunSpec
 from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.performance.costs import Bill, RunCosts
+from gossamer.runtime.performance.verdict import Verdict, verdict_of
 
 SHOWN_AFTER_S = 3.0  # while processes start one after the other, notes change by themselves
 LONG_WORK_S = 120.0  # then even work that nobody waits for explains a silent console

@@ -16,7 +16,7 @@ the data is rolled back whenever the model is.
 Without failures a site trains its own shard, and needs no other process. The coordinator's `ledger`
 grants the positions that are due, and that no site holds or has done. A round is thus a fixed part
 of the data: while a site is away the others do more steps per round, with added sites all do fewer
-(`shares`), and the run keeps its number of rounds and its learning-rate schedule.
+(`division.share`), and the run keeps its number of rounds and its learning-rate schedule.
 
 *Asynchronous* sites, the learners of Decoupled DiLoCo, request all of their positions, so that fast
 sites do more; they use shares only while the coordinator is unreachable. Their positions are done

@@ -15,10 +15,9 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from gossamer.runtime.order.cursor import cursors_in
-from gossamer.runtime.order.division import Batching, Division
+from gossamer.runtime.order.division import Batching, Division, share
 from gossamer.runtime.order.messages import Answer, Claim, DataRequest, Grant
 from gossamer.runtime.order.ranges import NONE, Ranges
-from gossamer.runtime.order.shares import share
 from gossamer.runtime.order.stream_places import Dealer, StreamGrant, StreamRequest
 
 division_from_json = TypeAdapter(Division).validate_python

@@ -23,10 +23,9 @@ from itertools import zip_longest
 from operator import gt, le
 
 from gossamer.runtime.order.cursor import cursors_in
-from gossamer.runtime.order.division import Division
+from gossamer.runtime.order.division import Division, share, sharers
 from gossamer.runtime.order.messages import Answer, Claim, DataRequest, Grant
 from gossamer.runtime.order.ranges import NONE, Ranges
-from gossamer.runtime.order.shares import share, sharers
 from gossamer.runtime.order.stream_places import Dealer
 
 _ROUNDS_KEPT = 3  # behind the slowest site, so a run that resumes there learns what was trained

@@ -10,10 +10,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 
-from gossamer.runtime.order.division import Division
+from gossamer.runtime.order.division import Division, share, sharers
 from gossamer.runtime.order.messages import DataRequest, Grant
 from gossamer.runtime.order.ranges import NONE, Ranges
-from gossamer.runtime.order.shares import share, sharers
 from gossamer.runtime.order.stream_places import StreamSupply
 
 GRANT_STEPS_MAX = 16  # more would keep the others waiting for a slow site at the end

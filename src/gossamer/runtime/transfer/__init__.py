@@ -1,10 +1,9 @@
-"""Transfers of whole models: at a run's start, to a joiner, at the end, and to the user.
+"""Weights and whole states on their way: at a run's start, to a joiner, and as files to the user.
 
-- `fetch`: asking a peer for weights, and serving them; `pieces`: those that do not change.
+- `shared_start`, `syncer_start`: all workers, and a new syncer, get the run's first weights.
+- `donor`, `syncer_link`: a joiner gets its state from a running worker, or from the syncers.
+- `fetch`: asking a peer for the weights in its memory, and serving them.
 - `files`: stored weights, by their checksums, from running sites or hosts' disks.
-- `final_weights`, `final_average`: the learners' last updates, and the replicas' last average.
-- `best_model`, `final_ema`, `held_zeros`: what programs share at the end; by `final_tensors`,
-  `fetched_mean` and `final_group`.
 
-May import `decoupled`, `comm` and the layers below; never a method or runtime.
+The final model's way to all members is in `runtime.ending`.
 """

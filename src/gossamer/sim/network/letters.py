@@ -20,7 +20,7 @@ from gossamer.core.tensors.values import is_finite
 from gossamer.core.throughput import MEASURED_BYTES_LEAST, Throughput
 from gossamer.decoupled.letters import NOTHING, Letter
 from gossamer.errors import CommError, DataRace
-from gossamer.runtime.letterbox import Letterbox, LetterKey
+from gossamer.runtime.messaging.letterbox import Letterbox, LetterKey
 from gossamer.sim.network.flow import Flow, FlowState
 from gossamer.sim.network.links import SimNetwork
 from gossamer.sim.network.messages import digest, flow_from_json, flow_to_json

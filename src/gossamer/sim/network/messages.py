@@ -18,7 +18,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.core.tensors.values import is_finite
 from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, PeerLost
-from gossamer.runtime.mailbox import Incoming, Mailbox
+from gossamer.runtime.messaging.mailbox import Incoming, Mailbox
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.network.links import Flow, SimNetwork
 

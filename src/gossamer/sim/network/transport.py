@@ -10,8 +10,8 @@ from gossamer.comm.tags import RENEWAL, Tag
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.decoupled.messages import Remainder
 from gossamer.errors import CommError
-from gossamer.runtime.mailbox import Average, Mailbox
-from gossamer.runtime.transport import Transport
+from gossamer.runtime.messaging.mailbox import Average, Mailbox
+from gossamer.runtime.messaging.transport import Transport
 from gossamer.sim.network.letters import SimLetters
 from gossamer.sim.network.messages import SimMessage, SimMessages
 
