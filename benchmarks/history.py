@@ -27,7 +27,7 @@ from pathlib import Path
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store, address_file
-from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.record.journal import Journal
 from gossamer.core.files.run_files import worker_folder
 from gossamer.runtime.membership.protocol import EventBatch, SentEvent
 

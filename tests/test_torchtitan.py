@@ -11,7 +11,7 @@ from datasets import Dataset
 from datasets.distributed import split_dataset_by_node
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.cluster.checkpoints.user_state import decode_state, encode_state
 from gossamer.errors import ConfigError
 from gossamer.torchtitan.__main__ import main
 from gossamer.torchtitan.data import SiteData

@@ -24,6 +24,6 @@ def test_no_file_outside_stored_names_a_release() -> None:
 
 
 def test_each_checkpoint_is_written_in_the_one_version() -> None:
-    writers = "cluster/storage/checkpoint.py", "sim/checkpoint.py"
+    writers = "cluster/checkpoints/checkpoint.py", "sim/checkpoint.py"
     text = "".join((PACKAGE / name).read_text(encoding="utf-8") for name in writers)
     assert re.findall(r'"schema_version"\W+(\w+)', text) == ["VERSION"] * len(writers)

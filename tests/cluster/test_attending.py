@@ -14,8 +14,8 @@ import torch
 
 import gossamer as gm
 from gossamer import cli
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.site_name import site_name
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.errors import Interrupted
 from gossamer.runtime.membership.stops import LONG_ROUND_S
 from harnesses import launching

@@ -8,9 +8,9 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 
-from gossamer.cluster.program_model import save_program_model
-from gossamer.cluster.storage.pretrained import saved_tensor
-from gossamer.cluster.storage.read_back import read_back
+from gossamer.cluster.model.pretrained import saved_tensor
+from gossamer.cluster.model.program_model import save_program_model
+from gossamer.cluster.model.read_back import read_back
 from gossamer.core.files.stored_tensors import StoredTensors
 
 

@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.cluster.storage import update_files
-from gossamer.cluster.storage.update_files import UpdateFiles
+from gossamer.cluster.checkpoints import update_files
+from gossamer.cluster.checkpoints.update_files import UpdateFiles
 from gossamer.comm.checks import checksum
 from gossamer.comm.codec.registry import codec_of
 from gossamer.comm.coding import Encoding

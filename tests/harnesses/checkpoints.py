@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.job import Job
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.comm.context import MethodState
 from gossamer.core.files.checkpoint_folders import LOCK
 from gossamer.core.files.stored_tensors import StoredTensors

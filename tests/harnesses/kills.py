@@ -17,10 +17,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.checkpoints.checkpoint import OWNER
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import syncer_folder, worker_folder
-from gossamer.cluster.storage.checkpoint import OWNER, SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.tape import TAPE
+from gossamer.cluster.record.tape import TAPE
 from gossamer.core.files.checkpoint_folders import LOCK
 from gossamer.core.files.metrics_file import METRICS
 from gossamer.core.files.run_files import NEEDS, RESERVED

@@ -43,10 +43,10 @@ import torch
 from torch import Tensor
 
 import gossamer as gm
+import gossamer.cluster.checkpoints.checkpoint
 import gossamer.cluster.coordinator.client
 import gossamer.cluster.process.base
 import gossamer.cluster.process.worker
-import gossamer.cluster.storage.checkpoint
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.coordinator.store import Store
@@ -130,7 +130,7 @@ def hold_at(holds: Holds, mute: dict[str, int]) -> None:
     Messages with all of `mute`'s properties (fields of a tag, and the receiver) are never written.
     """
     put, recv, send = Sending._put, WorkerContext.recv, WorkerContext.send
-    write_tensors = gossamer.cluster.storage.checkpoint.write_tensors
+    write_tensors = gossamer.cluster.checkpoints.checkpoint.write_tensors
     rename, rmtree = Path.rename, shutil.rmtree
 
     async def _put(self: Sending, call: Any, frame: bytes) -> None:
@@ -178,7 +178,7 @@ def hold_at(holds: Holds, mute: dict[str, int]) -> None:
     Sending._put = _put  # type: ignore[method-assign]
     WorkerContext.send = held_send  # type: ignore[method-assign]
     WorkerContext.recv = held_recv  # type: ignore[method-assign]
-    gossamer.cluster.storage.checkpoint.write_tensors = held_write
+    gossamer.cluster.checkpoints.checkpoint.write_tensors = held_write
 
 
 def hold_store(holds: Holds) -> None:

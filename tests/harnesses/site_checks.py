@@ -24,9 +24,13 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
+from gossamer.cluster.checkpoints.tensor_file import (
+    CheckedTensors,
+    Checksums,
+    write_tensors,
+    write_with_checksums,
+)
 from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
-from gossamer.cluster.storage.checked_tensors import CheckedTensors
-from gossamer.cluster.storage.tensor_file import Checksums, write_tensors, write_with_checksums
 from gossamer.comm.mixing.fragments import equal_fragments
 from gossamer.core.files.checkpoint_folders import read_sealed
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
@@ -267,7 +271,7 @@ def a_site_that_leaves_while_it_saves_resumes_there(address: str) -> None:
 
     with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(action="ignore"):
         patch.setattr("gossamer.cluster.process.base.LONG_VECTOR", 0)
-        patch.setattr("gossamer.cluster.storage.checkpoint.write_tensors", late)
+        patch.setattr("gossamer.cluster.checkpoints.checkpoint.write_tensors", late)
         for first, last in ((0, 2), (2, 9)):
             model, optimizer = build()
             with join(address, model, optimizer=optimizer, folder=folders[0]) as run:
@@ -305,9 +309,9 @@ def a_last_checkpoint_outlasts_the_loops_of_all_ranks(address: str) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(action="ignore"):
         patch.setattr("gossamer.cluster.process.worker.SMALL_BYTES", 0)
-        patch.setattr("gossamer.cluster.storage.checkpoint.SMALL_BYTES", 0)
-        patch.setattr("gossamer.cluster.storage.checkpoint.write_with_checksums", late)
-        patch.setattr("gossamer.cluster.storage.sharded_files._blind_ranks", lambda *_: [1])
+        patch.setattr("gossamer.cluster.checkpoints.checkpoint.SMALL_BYTES", 0)
+        patch.setattr("gossamer.cluster.checkpoints.checkpoint.write_with_checksums", late)
+        patch.setattr("gossamer.cluster.checkpoints.tensor_file._blind_ranks", lambda *_: [1])
         with join(address, model, optimizer=optimizer, folder=folders[0]) as run:
             while not run.over:
                 step(model, optimizer, seed=run.steps_completed)

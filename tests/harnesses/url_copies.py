@@ -3,8 +3,8 @@
 import asyncio
 from pathlib import Path
 
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.remote import UrlCopy
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.remote import UrlCopy
 
 
 def copy_of(folder: Path, url: str) -> UrlCopy:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
-from gossamer.cluster.storage.folder_settings import configurations_in
+from gossamer.cluster.record.folder_settings import configurations_in
 from harnesses.tiers import scheduled
 
 EXAMPLES = 1800

@@ -36,7 +36,7 @@ PROGRAM = """
 import sys, time, torch, gossamer as gm
 from pathlib import Path
 from unittest.mock import Mock
-from gossamer.cluster.storage.model_files import ModelFiles
+from gossamer.cluster.model.mirror import ModelFiles
 way, ending, home = sys.argv[1:]
 options = {}
 if (way, ending) == ("program", "undelivered"):

@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from gossamer.cluster.export import read_average
+from gossamer.cluster.model.averaging import read_average
 from harnesses.command_line import folder, gossamer
 from harnesses.relays import closed_address
 from harnesses.tiers import scheduled

@@ -15,9 +15,9 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from gossamer.cluster.storage.best_record import BestRecord
-from gossamer.cluster.storage.revised_model import adopt_revised
-from gossamer.cluster.storage.selection import select_newest
+from gossamer.cluster.model.best_record import BestRecord
+from gossamer.cluster.model.results import adopt_revised
+from gossamer.cluster.model.selection import select_newest
 from gossamer.core.files.checkpoint_folders import seal
 from gossamer.core.files.run_files import EMA_STEPS, REVISED_ELSEWHERE, round_name
 from gossamer.launch.ssh.connection import transfer

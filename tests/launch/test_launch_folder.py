@@ -13,9 +13,10 @@ import pytest
 
 from gossamer import cli
 from gossamer.cli.processes import run_process
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import issue
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.core.files.checkpoint_folders import read_sealed, seal
 from gossamer.errors import CheckpointError, TooLate
 from gossamer.launch.supervisor import parse_event

@@ -10,10 +10,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from gossamer.cluster.checkpoints.abandoned import write_rollbacks
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.store import Store, peek_state
-from gossamer.cluster.storage.abandoned import write_rollbacks
-from gossamer.cluster.storage.selection import read_label
+from gossamer.cluster.model.selection import read_label
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.launch import places, site_session, supervisor
 from gossamer.launch.programs import SiteProgram

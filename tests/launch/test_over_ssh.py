@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 
 from gossamer import cli
 from gossamer.cli.hosts import ending
-from gossamer.cluster.storage.abandoned import write_rollbacks
+from gossamer.cluster.checkpoints.abandoned import write_rollbacks
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.ssh import monitor
 from gossamer.launch.ssh.address import split_given

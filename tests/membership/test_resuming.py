@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import gossamer as gm
+from gossamer.cluster.checkpoints.abandoned import beside_store, write_rollbacks
 from gossamer.cluster.coordinator.admission import decided_rollbacks
-from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
 from gossamer.methods import METHODS
 from gossamer.runtime.membership.lineage import series_of
 from gossamer.runtime.membership.persistence import begun, dump, load

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from gossamer import cli
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.comm.mixing.schedule import Schedule
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 

@@ -22,7 +22,7 @@ from test_several_models import (
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.storage.results import read_summary
+from gossamer.cluster.model.results import read_summary
 from gossamer.core.files.run_files import REVISED_ELSEWHERE
 from gossamer.errors import ConfigError
 from gossamer.report.exporting import export_run

@@ -12,9 +12,10 @@ from safetensors.torch import load_file
 from torch import nn
 
 import gossamer as gm
+from gossamer.cluster.bucket import remote
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.process.retention import Keeper
-from gossamer.cluster.storage import remote
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.errors import RunFailed
 from gossamer.runtime.measure.rising_loss import overshoot_warning
 from gossamer.runtime.membership.lineage import ALL_SITES

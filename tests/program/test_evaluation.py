@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.storage.selection import Selection, select_models
+from gossamer.cluster.model.selection import Selection, select_models
 from gossamer.decoupled.merge_watch import Unmerged
 from gossamer.methods import Method
 from gossamer.program.engine.evaluation import sums_of

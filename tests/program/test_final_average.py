@@ -13,7 +13,8 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.export import read_vectors, worker_folder
+from gossamer.cluster.export import worker_folder
+from gossamer.cluster.model.averaging import read_vectors
 from gossamer.comm.context import Context
 from gossamer.comm.tags import STATE_KINDS, Tag
 from gossamer.errors import LinkFailed, RunFailed

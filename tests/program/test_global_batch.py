@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainingArguments, get_linear_schedule_with_warmup
 
 import gossamer as gm
-from gossamer.cluster.storage.folder_settings import configurations_in
+from gossamer.cluster.record.folder_settings import configurations_in
 from gossamer.decoupled.merging.outer_step import IntervalRule
 from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback

@@ -22,8 +22,8 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cli.ending import note_results
+from gossamer.cluster.model.loading import loading_code
 from gossamer.cluster.outcome import Outcome
-from gossamer.cluster.storage.loading import loading_code
 from gossamer.launch.coordinator_results import STORE_FILE, write_beside_coordinator
 from gossamer.launch.results import export_newest, write_results
 from gossamer.report.exporting import export_run

@@ -18,11 +18,11 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.checkpoints import checkpoint, host_copies
 from gossamer.cluster.process import last_checkpoint, late_sites
 from gossamer.cluster.process.ending import Ending
 from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
-from gossamer.cluster.storage import checkpoint, host_copies
-from gossamer.cluster.storage.home import Home
 from gossamer.core.files.checkpoint_folders import complete, read_sealed
 from gossamer.core.files.run_files import FINAL
 from gossamer.core.redaction import COPIED_TO

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import gossamer as gm
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from harnesses.joining import PATIENCE_S, coordinator
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes]

@@ -12,7 +12,7 @@ import torch
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.export import read_vectors
+from gossamer.cluster.model.averaging import read_vectors
 from gossamer.methods import build_method
 from gossamer.report.run_folder import RunFolder
 from harnesses.joining import PATIENCE_S, coordinator

@@ -18,9 +18,9 @@ from torch.optim.swa_utils import AveragedModel
 from torch.testing._internal.two_tensor import TwoTensor
 
 import gossamer as gm
+from gossamer.cluster.checkpoints.user_state import encode_state
+from gossamer.cluster.model.loading import loading_code
 from gossamer.cluster.process import worker as worker_module
-from gossamer.cluster.storage.loading import loading_code
-from gossamer.cluster.storage.state_dicts import encode_state
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.site.given import GivenProgram

@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 import gossamer as gm
-from gossamer.cluster.storage.selection import read_label
+from gossamer.cluster.model.selection import read_label
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import worker_folder
 from gossamer.program.loaders import streams

@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import gossamer as gm
+from gossamer.cluster.checkpoints.user_state import decode_state, encode_state
 from gossamer.cluster.coordinator.declarations import difference
-from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.program.loaders import LoaderRun, prepared_loader, streams
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.program.ranks.tensor_parallel import data_rank

@@ -14,15 +14,15 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import gossamer as gm
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.url_store import UrlStore
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.user_state import USER_FILE, encode_state
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.net.sealing import opened
 from gossamer.cluster.process.state_copies import CopiesAtCoordinator
 from gossamer.cluster.process.state_source import load_from_bucket
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.state_dicts import encode_state
-from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.program.trainer_run import TrainerRun
 from harnesses.checkpoints import trained
 from harnesses.coordinators import Worker, running

@@ -11,7 +11,7 @@ from torch import nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import gossamer as gm
-from gossamer.cluster.export import saving_failure
+from gossamer.cluster.model.writing import saving_failure
 from gossamer.training import trial_export
 from harnesses.joining import coordinator
 from harnesses.notices import noticed

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.storage.selection import read_label
+from gossamer.cluster.model.selection import read_label
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import worker_folder
 from gossamer.methods import RECOMMENDED, build_method

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
 import gossamer as gm
-from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
+from gossamer.cluster.model.mirror import FileRequest, ModelFiles
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.program import Run
 from gossamer.program.ranks.site import ALONE

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.export import save_model
+from gossamer.cluster.model.writing import save_model
 from gossamer.comm.state import state_tensors
 from gossamer.core.tensors.host_memory import return_unused_memory
 from gossamer.methods import METHODS

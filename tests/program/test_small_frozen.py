@@ -17,7 +17,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import gossamer as gm
-from gossamer.cluster.adapters import not_in_base_files
+from gossamer.cluster.model.adapters import not_in_base_files
 from gossamer.errors import ConfigError
 from gossamer.program.ending.saving import save_user_model
 from gossamer.program.state.models import tensors_to_save

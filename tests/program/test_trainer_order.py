@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import gossamer as gm
+from gossamer.cluster.model.selection import read_label
 from gossamer.cluster.process import checkpointer
-from gossamer.cluster.storage.selection import read_label
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers, with_syncers

@@ -21,11 +21,18 @@ from torch import nn
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer as gm
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.state_copies import StateCopies
-from gossamer.cluster.storage.state_dicts import decode_state, encode_state
-from gossamer.cluster.storage.tensor_file import write_tensors
-from gossamer.cluster.storage.user_state import USER_FILE, StateSource, small_copy, user_tensors
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.state_copies import StateCopies
+from gossamer.cluster.checkpoints.tensor_file import write_tensors
+from gossamer.cluster.checkpoints.user_state import (
+    USER_FILE,
+    StateSource,
+    decode_state,
+    encode_state,
+    small_copy,
+    user_tensors,
+)
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.user_state import GlobalGenerators, UserState

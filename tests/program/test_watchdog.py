@@ -13,7 +13,7 @@ import pytest
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.core.process.signals import GRACE_VARIABLE, grace_period_s
 from gossamer.errors import ConfigError
 from gossamer.methods import build_method

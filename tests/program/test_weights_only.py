@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 import gossamer as gm
-from gossamer.cluster.storage.disk_room import bytes_in
+from gossamer.cluster.checkpoints.disk_room import bytes_in
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.report.exporting import export_run
 from harnesses.joining import with_syncers

@@ -12,8 +12,8 @@ from torch import nn
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.export import save_model
-from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.model.writing import save_model
+from gossamer.cluster.record.journal import Journal
 from gossamer.program.state.models import tensors_to_save
 from gossamer.report.run_folder import RunFolder
 from harnesses.engines import engine_of

@@ -11,12 +11,13 @@ import torch
 from safetensors.torch import load_file
 
 from gossamer import cli
+from gossamer.cluster.bucket.url_store import UrlStore
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.bucket import read_state
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.coordinator.store import peek_state
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.selection import read_label
-from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.cluster.model.selection import read_label
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.lab.reproduce.results import PlannedRun

@@ -12,10 +12,11 @@ import pytest
 
 import gossamer as gm
 from gossamer import cli
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.job import Job
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.journal import Journal
-from gossamer.cluster.storage.tape import Tape
+from gossamer.cluster.record.journal import Journal
+from gossamer.cluster.record.tape import Tape
 from gossamer.errors import UnknownVersion
 from gossamer.tasks.toy import TinyMLP
 from harnesses.notices import Notices

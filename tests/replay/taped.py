@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.cluster.storage.tape import TAPE, Tape
+from gossamer.cluster.record.tape import TAPE, Tape
 from gossamer.comm.context import MethodState
 from gossamer.decoupled.letters import Letter
 from gossamer.runtime.context import WorkerContext

@@ -15,7 +15,7 @@ from threaded import (
     without_call,
 )
 
-from gossamer.cluster.storage.tape import TAPE, Tape
+from gossamer.cluster.record.tape import TAPE, Tape
 from gossamer.comm.tasks import uninterrupted
 from gossamer.lab.replay.conductor import Replay
 from gossamer.lab.replay.tapes import read_tapes

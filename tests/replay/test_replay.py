@@ -16,7 +16,7 @@ import gossamer
 from gossamer import cli
 from gossamer.cli.replay import _changed, _simulate
 from gossamer.cluster.job import Job
-from gossamer.cluster.storage import tape
+from gossamer.cluster.record import tape
 from gossamer.comm.rules import Rules
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.lab.replay.conductor import Replay, ReplayedWorker

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.cluster.storage.results import write_summary
+from gossamer.cluster.model.results import write_summary
 from gossamer.report.delivered import replacement_in, with_evaluation_of
 from gossamer.runtime.measure.pooled import measure_fields, pool
 

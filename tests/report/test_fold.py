@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import gossamer as gm
-from gossamer.cluster.storage.fold import RunFold
-from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.record.fold import RunFold
+from gossamer.cluster.record.journal import Journal
 from gossamer.core.files.metrics_file import MetricsFile
 from gossamer.report import long_journals
 from gossamer.report.followed import read_runs

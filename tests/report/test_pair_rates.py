@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from gossamer import cli
-from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.record.journal import Journal
 from gossamer.report.pair_rates import Pair, pairs_of_events, rate_table
 from gossamer.runtime.membership.protocol import PAIRS_SHOWN, PairRate, most_telling
 from harnesses.coordinators import Worker, running

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.cluster.export import save_model
+from gossamer.cluster.model.writing import save_model
 from gossamer.tasks.causal_lm import CausalLMTask
 from gossamer.tasks.data.tokenizer import library
 from gossamer.tasks.models.adapters import LoRA

@@ -28,6 +28,8 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DeviceMesh, DTensor, Shard
 
 import gossamer as gm
+from gossamer.cluster.checkpoints.host_copies import HostCopies
+from gossamer.cluster.checkpoints.tensor_file import write_tensors
 from gossamer.cluster.full_device import MARK_VARIABLE
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
@@ -35,8 +37,6 @@ from gossamer.cluster.process.logged import LoggedValues, checked_values
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
-from gossamer.cluster.storage.host_copies import HostCopies
-from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.comm.checks import checksum
 from gossamer.comm.codec.partial import PartialFormat

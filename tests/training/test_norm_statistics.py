@@ -11,7 +11,7 @@ from torch.optim.swa_utils import update_bn
 
 import gossamer as gm
 from gossamer.cluster.export import worker_folder
-from gossamer.cluster.storage.results import write_final, write_summary
+from gossamer.cluster.model.results import write_final, write_summary
 from gossamer.deployment import job_of
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.exporting import export_run

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gossamer.cli import run
-from gossamer.cluster.storage.host_copies import HostCopies
+from gossamer.cluster.checkpoints.host_copies import HostCopies
 from gossamer.comm.codec.payloads import decode_into, encoded
 from gossamer.core.debug_log import is_debug_line, start_debug_log
 from gossamer.outer.nesterov import nesterov_step_

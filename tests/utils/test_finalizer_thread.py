@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
+from gossamer.cluster.checkpoints.tensor_file import CLOSES, TemporaryTensors
 
 
 def test_a_file_that_is_collected_within_an_executors_submit_is_closed(tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ def note_results(
 
 def note_loading(model: Path) -> None:
     """Print the Python lines that load a program's model from its folder."""
-    from gossamer.cluster.storage.loading import loading_code
+    from gossamer.cluster.model.loading import loading_code
 
     lines = loading_code(model)
     if lines:

@@ -319,7 +319,7 @@ def _plan(
 def _launch_recipe(
     plan: LaunchPlan, on: On, gpus: int | None, *, json: bool, metrics: str | None, verbose: bool
 ) -> None:
-    from gossamer.cluster.storage.best_record import BestRecord
+    from gossamer.cluster.model.best_record import BestRecord
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.tables import comparison_table, stdout_console
     from gossamer.runtime.measure.rising_loss import overshoot_warning

@@ -287,8 +287,8 @@ def _certificates_in(recipe: Path | None, changes: list[str]) -> str | None:
 def _fetch_own_store(
     url: str, store: Path, certs: Path | str | None, take_over: str | None
 ) -> None:
+    from gossamer.cluster.bucket.owner import Claim
     from gossamer.cluster.coordinator.bucket import fetch_store
-    from gossamer.cluster.storage.owner import Claim
     from gossamer.deployment import credentials_of
 
     fetch_store(url, store, Claim(credentials_of(certs, "coordinator"), take_over))
@@ -485,8 +485,8 @@ def worker(
     """
     require_cluster_extra()
     with large_imports():
+        from gossamer.cluster.bucket.home import Home
         from gossamer.cluster.process.worker import WorkerProcess
-        from gossamer.cluster.storage.home import Home
         from gossamer.deployment import job_of
         from gossamer.training.devices import auto_note
 

@@ -282,7 +282,7 @@ def _worker_result(run: Path, outcome: ReplayedWorker, *, is_same: bool) -> dict
 
 def _digest_in(run: Path, outcome: ReplayedWorker) -> str | None:
     """Return the digest of the parameters that a worker saved in the run after these rounds."""
-    from gossamer.cluster.export import read_vectors
+    from gossamer.cluster.model.averaging import read_vectors
     from gossamer.runtime.measure.replicas import sha256_of
 
     folder = worker_folder(run, outcome.worker)

@@ -108,9 +108,9 @@ def syncer(
     """
     require_cluster_extra()
     with large_imports():
+        from gossamer.cluster.bucket.home import Home
         from gossamer.cluster.process.syncer import SyncerProcess
         from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
-        from gossamer.cluster.storage.home import Home
         from gossamer.deployment import job_of, settings_of
 
     give_name(name)

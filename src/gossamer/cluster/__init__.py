@@ -1,15 +1,20 @@
 """The cluster runtime: workers are processes that communicate by gRPC, with mutual TLS.
 
-Its parts in layers, each of which imports only those before it:
+Its folders in layers, each of which imports only those before it:
 
-1. `net`: addresses, certificates and gRPC channels. `changes`: what a resumed run may change.
-   `outcome`: how a process tells `gossamer start` of its end. `signal_relay`: how signals reach it.
-   `site_name`: what people call its machine.
-2. `settings`, `transport`: a recipe's `[cluster]`; messages and letters between processes.
-3. `storage`: checkpoints, results and event tapes.
-4. `coordinator`: the server around the membership, and its client.
-5. `job`, `probe`, `environment`, `export`: what is run, checks of a link, devices, final models.
-6. `process`: worker and syncer processes.
+1. `net`, `relay`: addresses, certificates and gRPC channels; tunnels to what cannot be dialled.
+2. `transport`, `probe`: messages and letters between processes; `gossamer probe`.
+3. `checkpoints`, `bucket`: a process's saved states and its disk; their copies at a URL.
+4. `model`, `record`: the run's model as files; journals and event tapes.
+5. `coordinator`: the server around the membership, and its client.
+6. `process`: worker and syncer processes. Start there.
+
+The modules beside them are shared with launchers and programs:
+
+- What is run: `settings`, `job`, `program_fingerprint`, and the `changes` that a resume may make.
+- Between a process and its supervisor: `environment`, `site_name`, `signal_relay`, `outcome` and
+  `full_device`.
+- For commands: `export`, `progress_lines` and `relay_process`.
 
 May import `runtime` and the layers below it; never `sim`.
 """

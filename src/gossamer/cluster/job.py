@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 
+from gossamer.cluster.model.results import write_final
 from gossamer.cluster.settings import USER_TASK
-from gossamer.cluster.storage.results import write_final
 from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.core.files.run_files import FINAL
 from gossamer.core.introspection import implements

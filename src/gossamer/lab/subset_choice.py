@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from gossamer.cluster.export import read_average, read_vectors
-from gossamer.cluster.storage.selection import read_label, select_models
+from gossamer.cluster.model.averaging import read_average, read_vectors
+from gossamer.cluster.model.selection import read_label, select_models
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.program.ranks.site import ALONE

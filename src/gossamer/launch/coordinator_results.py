@@ -6,8 +6,8 @@ from pathlib import Path
 import torch
 
 from gossamer.cluster.coordinator.store import peek_state
+from gossamer.cluster.model.results import read_summary
 from gossamer.cluster.outcome import Outcome
-from gossamer.cluster.storage.results import read_summary
 from gossamer.core.files.run_files import DELIVERED, WORKER_GLOB
 from gossamer.deployment import job_of
 from gossamer.launch.recipe_session import check_room

@@ -13,18 +13,17 @@ from typing import Any
 
 import grpc
 
+from gossamer.cluster.bucket.url_store import UrlStore
+from gossamer.cluster.checkpoints.abandoned import ROLLBACKS, write_rollbacks
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.collector import MODELS, RECONNECT_S, content_of, models_channel
 from gossamer.cluster.export import check_is_new
+from gossamer.cluster.model.mirror import BucketMirror, FileRequest, SiteMirror
+from gossamer.cluster.model.selection import Selection, Which, newest_folder, newest_in
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.certs import COORDINATOR
 from gossamer.cluster.net.channels import cancellable
-from gossamer.cluster.storage.abandoned import ROLLBACKS, write_rollbacks
-from gossamer.cluster.storage.folder_settings import settings_in
-from gossamer.cluster.storage.mirror import BucketMirror, SiteMirror
-from gossamer.cluster.storage.model_files import FileRequest
-from gossamer.cluster.storage.selection import Selection, Which, newest_folder, newest_in
-from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.cluster.record.folder_settings import settings_in
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.metrics_file import METRICS
 from gossamer.core.files.run_files import DELIVERED, DELIVERED_RECIPE, worker_name

@@ -10,6 +10,8 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from gossamer.cluster.bucket.owner import Claim
+from gossamer.cluster.bucket.url_store import UrlStore
 from gossamer.cluster.coordinator.bucket import read_state
 from gossamer.cluster.coordinator.programs import Programs
 from gossamer.cluster.coordinator.store import is_store, peek_state
@@ -20,8 +22,6 @@ from gossamer.cluster.program_fingerprint import (
     recorded_program,
     with_files_of,
 )
-from gossamer.cluster.storage.owner import Claim
-from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.core.files.atomic import is_launched_folder
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import SUMMARY, WORKER_GLOB

@@ -13,11 +13,11 @@ from pydantic import Field
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.environment import WorkerEnvironment
+from gossamer.cluster.model.results import read_summary
 from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.process.position import ENDLESS
+from gossamer.cluster.record.folder_settings import configurations_in
 from gossamer.cluster.settings import check_given_rounds
-from gossamer.cluster.storage.folder_settings import configurations_in
-from gossamer.cluster.storage.results import read_summary
 from gossamer.core.checks import LOCAL_WORKERS_MAX, check_limit
 from gossamer.core.files.atomic import PROGRAM_JSON, to_json, write_atomically
 from gossamer.core.files.checkpoint_folders import LOCK, FolderLock, complete
@@ -232,7 +232,7 @@ def _start_without_checkpoints(folder: Path) -> tuple[str, int] | None:
 
     The run then resumes from its syncers' state, or else begins again.
     """
-    from gossamer.cluster.storage.checkpoint import OWNER
+    from gossamer.cluster.checkpoints.checkpoint import OWNER
 
     if any(map(complete, folder.glob(WORKER_GLOB))):  # damaged ones, which a new start would remove
         return None

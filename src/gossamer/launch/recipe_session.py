@@ -10,10 +10,11 @@ from typing import Any
 import torch
 
 from gossamer.cluster.changes import step_offset
-from gossamer.cluster.export import Vectors, has_own_rule, read_average, read_vectors, save_model
+from gossamer.cluster.checkpoints.abandoned import read_rollbacks
 from gossamer.cluster.job import Job
-from gossamer.cluster.storage.abandoned import read_rollbacks
-from gossamer.cluster.storage.selection import Selection, read_label, select_models
+from gossamer.cluster.model.averaging import Vectors, has_own_rule, read_average, read_vectors
+from gossamer.cluster.model.selection import Selection, read_label, select_models
+from gossamer.cluster.model.writing import save_model
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import (
@@ -380,8 +381,9 @@ def first_round(
     Raises `ConfigError` where workers have checkpoints of a run, and a syncer those of another, and
     where only the folders of further workers have its newest state.
     """
+    from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
+    from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
     from gossamer.cluster.coordinator.store import check_store_version
-    from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
     from gossamer.runtime.membership.records import (
         MemberRecord,
         check_none_left_behind,

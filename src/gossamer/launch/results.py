@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.storage.selection import select_newest
+from gossamer.cluster.model.selection import select_newest
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.run_files import MODEL, REPORT, RESERVED, WORKER_GLOB
 from gossamer.core.shell import gossamer_command

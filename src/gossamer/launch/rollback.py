@@ -9,19 +9,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.coordinator.bucket import replace_state
-from gossamer.cluster.coordinator.store import Store
-from gossamer.cluster.settings import inner_steps_in
-from gossamer.cluster.storage.abandoned import (
+from gossamer.cluster.bucket.url_store import UrlStore
+from gossamer.cluster.checkpoints.abandoned import (
     ROLLBACKS,
     beside_store,
     move_aside,
     read_rollbacks,
     write_rollbacks,
 )
-from gossamer.cluster.storage.results import abandon_results
-from gossamer.cluster.storage.selection import read_label, worker_folders_of
-from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.cluster.coordinator.bucket import replace_state
+from gossamer.cluster.coordinator.store import Store
+from gossamer.cluster.model.results import abandon_results
+from gossamer.cluster.model.selection import read_label, worker_folders_of
+from gossamer.cluster.settings import inner_steps_in
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import (
     MODEL,

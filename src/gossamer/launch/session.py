@@ -14,9 +14,8 @@ from gossamer.cluster.net.addresses import reachable
 from gossamer.cluster.net.certs import describe_peer
 from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.progress_lines import position_of, showing_progress
+from gossamer.cluster.record.fold import RunClock, RunFold
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.storage.fold import RunFold
-from gossamer.cluster.storage.totals import RunClock
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import WORKER_GLOB
 from gossamer.core.process.signals import signals_call

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.bucket.home import Home
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.addresses import (
     check_dialable,
@@ -19,7 +20,6 @@ from gossamer.cluster.net.link_options import LinkOptions, known_rate
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.program_fingerprint import of_command
-from gossamer.cluster.storage.home import Home
 from gossamer.core.fingerprint import fingerprint
 from gossamer.core.redaction import COPIED_TO, below
 from gossamer.core.units import parse_rate, write_rate

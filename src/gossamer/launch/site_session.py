@@ -24,6 +24,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.bucket.url_store import UrlStore
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
@@ -37,7 +38,6 @@ from gossamer.cluster.outcome import (
     resuming_command,
 )
 from gossamer.cluster.program_fingerprint import JOB_IDS, record_outputs, record_program
-from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.checkpoint_folders import FolderLock, complete, is_locked
 from gossamer.core.files.run_files import worker_folder

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any, NotRequired, get_origin, get_type_hints
 
 from gossamer.cluster.coordinator.store import is_store
-from gossamer.cluster.storage.results import read_summary
-from gossamer.cluster.storage.totals import RunTotals
+from gossamer.cluster.model.results import read_summary
+from gossamer.cluster.record.fold import RunTotals
 from gossamer.core.files.atomic import SCHEMA_VERSION
 from gossamer.core.files.run_files import DELIVERED, SYNCER_GLOB, WORKER_GLOB
 from gossamer.errors import CheckpointError

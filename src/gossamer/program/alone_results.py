@@ -13,13 +13,12 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.url_store import UrlStore
+from gossamer.cluster.model.results import read_summary, upload_results, write_summary
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import LoggedValues
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.results import read_summary, write_summary
-from gossamer.cluster.storage.revised_model import upload_results
-from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.core.files.checkpoint_folders import remove
 from gossamer.core.files.run_files import SUMMARY, UNREVISED_MODEL, worker_name
 from gossamer.errors import ConfigError

@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from gossamer.cluster.bucket.home import Home
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
-from gossamer.cluster.storage.home import Home
 from gossamer.core.debug_log import start_debug_log
 from gossamer.core.process import grpc_environment
 from gossamer.core.process.loader_signals import shield_loaders

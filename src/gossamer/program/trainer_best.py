@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.cluster.storage.state_dicts import decode_state, encode_state
-from gossamer.cluster.storage.tensor_file import storable, write_tensors
+from gossamer.cluster.checkpoints.tensor_file import storable, write_tensors
+from gossamer.cluster.checkpoints.user_state import decode_state, encode_state
 from gossamer.core.files.checkpoint_folders import partial_of
 from gossamer.core.files.run_files import TRAINER_BEST
 from gossamer.core.files.stored_tensors import StoredTensors

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.storage.results import read_summary
+from gossamer.cluster.model.results import read_summary
 from gossamer.core.files.run_files import BEST, CHANGED_BY_HOOKS, DELIVERED, REVISED, WORKER_GLOB
 
 Figures = Mapping[str, Any]

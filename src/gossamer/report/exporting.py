@@ -21,19 +21,13 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from gossamer.cluster.export import (
-    by_folder,
-    check_is_new,
-    num_parameters_in,
-    read_average,
-    save_model,
-    write_averaged,
-)
-from gossamer.cluster.storage.best_record import NO_BEST
-from gossamer.cluster.storage.folder_settings import settings_in
-from gossamer.cluster.storage.loading import EXTRA_STATE
-from gossamer.cluster.storage.pretrained import complete_from
-from gossamer.cluster.storage.selection import (
+from gossamer.cluster.checkpoints.tensor_file import write_tensors
+from gossamer.cluster.export import check_is_new, write_averaged
+from gossamer.cluster.model.averaging import num_parameters_in, read_average
+from gossamer.cluster.model.best_record import NO_BEST
+from gossamer.cluster.model.loading import EXTRA_STATE
+from gossamer.cluster.model.pretrained import complete_from
+from gossamer.cluster.model.selection import (
     Selection,
     Which,
     newest_folder,
@@ -43,7 +37,8 @@ from gossamer.cluster.storage.selection import (
     select_newest,
     worker_folders_of,
 )
-from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.cluster.model.writing import by_folder, save_model
+from gossamer.cluster.record.folder_settings import settings_in
 from gossamer.comm.mixing.anchored_average import RECORD
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.comm.mixing.merge import mean_of

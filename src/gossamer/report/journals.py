@@ -6,7 +6,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.storage.fold import Event, RunFold
+from gossamer.cluster.record.fold import Event, RunFold
 from gossamer.core.files.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB
 from gossamer.events import ENDINGS, INCIDENTS
 from gossamer.report.long_journals import JournalReader

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gossamer.cluster.storage.fold import RunFold
+from gossamer.cluster.record.fold import RunFold
 from gossamer.core.files.checkpoint_folders import is_locked
 from gossamer.core.files.run_files import SUMMARY
 from gossamer.core.shell import printable

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from safetensors.torch import load
 from torch import Tensor
 
-from gossamer.cluster.storage.selection import newest_folder, result_in, select_models
+from gossamer.cluster.model.selection import newest_folder, result_in, select_models
 from gossamer.core.class_loading import reference_to
 from gossamer.core.files.atomic import (
     HOSTS_JSON,

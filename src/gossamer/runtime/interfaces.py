@@ -2,7 +2,7 @@
 
 A method's numerics depend on the seed, the data, the answers that it gets from the runtime, and
 their order. All answers pass through `gossamer.runtime.context`, which reports each one to a
-`Recorder`. A cluster process writes them to a tape (`gossamer.cluster.storage.tape`); a replay
+`Recorder`. A cluster process writes them to a tape (`gossamer.cluster.record.tape`); a replay
 (`gossamer.lab.replay`) gives the same answers in the same order.
 """
 

@@ -13,17 +13,18 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator import collector
 from gossamer.cluster.coordinator.collector import MODELS, ModelCollector, SiteHello, models_channel
 from gossamer.cluster.coordinator.server import Coordinator
+from gossamer.cluster.model import mirror
+from gossamer.cluster.model.mirror import FileRequest, ModelFiles
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, read_outcome
 from gossamer.cluster.process.delivery import ModelDelivery
 from gossamer.cluster.process.run_end import Results
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.storage import mirror
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
 from gossamer.launch.site_file import read_site_file
 from harnesses.command_line import folder, gossamer
 

@@ -14,7 +14,7 @@ from torch import nn
 import gossamer as gm
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store
-from gossamer.cluster.storage.fold import RunFold
+from gossamer.cluster.record.fold import RunFold
 from gossamer.program.engine.evaluation import sums_of
 from gossamer.report.history import RunHistory
 from gossamer.runtime.measure.pooled import pool

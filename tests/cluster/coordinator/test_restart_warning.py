@@ -4,8 +4,8 @@ import math
 from pathlib import Path
 
 import gossamer as gm
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
-from gossamer.cluster.storage.folder_settings import restart_warning
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
+from gossamer.cluster.record.folder_settings import restart_warning
 from gossamer.comm.context import MethodState
 from harnesses.joining import coordinator, own_worker
 from harnesses.notices import noticed

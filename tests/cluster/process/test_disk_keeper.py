@@ -14,10 +14,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from gossamer.cluster.process.disk_keeper import DiskKeeper, NeedsTurn
-from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.disk_room import DiskRoom, bytes_in
-from gossamer.cluster.storage.syncer_rounds import SyncerRounds
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.disk_keeper import DiskKeeper, NeedsTurn
+from gossamer.cluster.checkpoints.disk_room import DiskRoom, bytes_in
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints, SyncerRounds
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.core.files.run_files import RESERVED
 from gossamer.errors import ConfigError, DiskFull
 from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Needs
@@ -205,9 +206,9 @@ def test_a_checkpoint_that_meets_a_quota_is_written_in_the_room_of_obsolete_ones
 def test_a_trainer_gets_its_room_under_a_quota(
     is_seen_before: bool, quota: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.cluster.process.disk_keeper.SMALL_FILES_BYTES", 0)
+    monkeypatch.setattr("gossamer.cluster.checkpoints.disk_keeper.SMALL_FILES_BYTES", 0)
     if not is_seen_before:  # as on a file server that cannot allocate
-        monkeypatch.setattr("gossamer.cluster.storage.disk_room._allocate", lambda *_: None)
+        monkeypatch.setattr("gossamer.cluster.checkpoints.disk_room._allocate", lambda *_: None)
     checkpoints, keeper = quota.worker(program=6)
     checkpoints.retention = Retention(5)
     for number in range(1, 4):
@@ -241,7 +242,7 @@ def test_a_quota_that_shows_at_a_trainers_save_leaves_the_weights(quota: Disk) -
 def test_a_quota_that_shows_at_the_result_waits_for_the_sites_turn(
     quota: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.cluster.storage.disk_room._allocate", lambda *_: None)
+    monkeypatch.setattr("gossamer.cluster.checkpoints.disk_room._allocate", lambda *_: None)
     checkpoints, keeper = quota.worker()
     keeper.room.revise(replace(keeper.room.needs, result=16 * UNIT))
     checkpoints.write(with_moments(1))

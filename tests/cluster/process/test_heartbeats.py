@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.cluster.checkpoints import tensor_file
 from gossamer.cluster.coordinator.clock import Clock
-from gossamer.cluster.export import save_model
+from gossamer.cluster.model.writing import save_model
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.cluster.storage import tensor_file
 from gossamer.core.files import checkpoint_folders
 from gossamer.core.process import heartbeat
 from gossamer.core.tensors import values

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from gossamer.cli.rollback import rollback
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.runtime.membership.protocol import LEAD_ROUNDS
 from gossamer.runtime.transfer.donor import digest
 from gossamer.sim.simulate import simulate

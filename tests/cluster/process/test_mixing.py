@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
-from gossamer.cluster.storage.results import read_summary
+from gossamer.cluster.model.results import read_summary
 from gossamer.errors import RunFailed
 from gossamer.methods import GASLoC
 from gossamer.report.outcomes import row_of

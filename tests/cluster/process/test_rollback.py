@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster.storage.selection import read_label, select_models
+from gossamer.cluster.model.selection import read_label, select_models
 from gossamer.core.files.checkpoint_folders import complete, read_sealed
 from gossamer.lab.replay.conductor import Replay
 from gossamer.lab.replay.tapes import read_tapes

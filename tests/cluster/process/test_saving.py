@@ -13,11 +13,12 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 import gossamer as gm
+from gossamer.cluster.checkpoints import checkpoint, host_copies
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.host_copies import HostCopies
+from gossamer.cluster.checkpoints.tensor_file import write_tensors
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.process import base, saving
-from gossamer.cluster.storage import checkpoint, host_copies
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.host_copies import HostCopies
-from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.core.files import checkpoint_folders
 from gossamer.errors import Interrupted
 from gossamer.tasks.toy import TinyMLP

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
 from gossamer.cluster.process.syncer_model import blank_replica, room_for_fragments
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.decoupled.letters import LOST
 from gossamer.lab.replay.conductor import Replay
 from gossamer.lab.replay.tapes import read_tapes

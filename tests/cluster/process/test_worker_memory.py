@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
+from gossamer.cluster.checkpoints.tensor_file import CLOSES, TemporaryTensors
 from gossamer.core.tensors.host_memory import return_freed_memory
 from harnesses.processes import Cluster
 

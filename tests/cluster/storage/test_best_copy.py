@@ -9,11 +9,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from gossamer.cluster.export import read_average
-from gossamer.cluster.storage.best_copy import BestMirror
-from gossamer.cluster.storage.mirror import SiteMirror
-from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
-from gossamer.cluster.storage.selection import Selection, Which, select_models
+from gossamer.cluster.model.averaging import read_average
+from gossamer.cluster.model.best_copy import BestMirror
+from gossamer.cluster.model.mirror import FileRequest, ModelFiles, SiteMirror
+from gossamer.cluster.model.selection import Selection, Which, select_models
 from gossamer.core.files.checkpoint_folders import STATE, read_sealed, seal
 from gossamer.errors import CheckpointError
 

@@ -12,13 +12,13 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints, SyncerRounds
+from gossamer.cluster.checkpoints.tensor_file import write_tensors
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.export import export_averaged, syncer_folder, worker_folder
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher
 from gossamer.cluster.process.worker import WorkerProcess
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.syncer_rounds import SyncerRounds
-from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import shared_tensors
 from gossamer.core.files.checkpoint_folders import FolderLock, read_sealed
 from gossamer.core.files.stored_tensors import StoredTensors
@@ -171,7 +171,7 @@ def test_a_syncer_writes_only_fragments_that_were_merged(
     def refuse(link: Path, target: Path) -> None:
         raise PermissionError
 
-    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.write_tensors", write)
+    monkeypatch.setattr("gossamer.cluster.checkpoints.checkpoint.write_tensors", write)
     if not has_links:
         monkeypatch.setattr(Path, "hardlink_to", refuse)
     for step in range(1, 7):
@@ -274,7 +274,7 @@ async def test_a_worker_answers_while_it_reads_its_checkpoints(
         readers.append(threading.current_thread())
         return read_sealed(folder)
 
-    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.read_sealed", read)
+    monkeypatch.setattr("gossamer.cluster.checkpoints.checkpoint.read_sealed", read)
     process = WorkerProcess(JOB, ProcessLink("127.0.0.1:1"))
 
     member = Mock(job=JOB, in_thread=process._in_thread)
@@ -356,7 +356,7 @@ def test_two_runs_do_not_write_to_one_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither has saved anything yet: a second experiment was started with the same folder."""
-    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.FORKS_END_S", 0.0)
+    monkeypatch.setattr("gossamer.cluster.checkpoints.checkpoint.FORKS_END_S", 0.0)
     first, second = (WorkerCheckpoints(tmp_path / "new", run_id=run * 32) for run in "12")
     first.take_over()
     for begin in (second.sweep, second.take_over):
@@ -379,12 +379,12 @@ def test_a_process_that_wakes_up_while_it_saves_leaves_its_successor_s_files_alo
         with monkeypatch.context() as other_process:
             other_process.setattr("os.getpid", lambda: 17)
             other_process.setattr(
-                "gossamer.cluster.storage.checkpoint.write_tensors", write_tensors
+                "gossamer.cluster.checkpoints.checkpoint.write_tensors", write_tensors
             )
             successor.take_over()
             assert successor.save(trained(3)[1]) == 1
 
-    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.write_tensors", write_and_freeze)
+    monkeypatch.setattr("gossamer.cluster.checkpoints.checkpoint.write_tensors", write_and_freeze)
     with pytest.raises(OutOfSync, match="a new process has taken over"):
         frozen.save(trained(2)[1])
     assert SyncerCheckpoints(tmp_path).load(trained(0)[1]).rounds_completed == 3

@@ -19,19 +19,20 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from gossamer.cluster.checkpoints.checkpoint import OWNER, Snapshot
+from gossamer.cluster.checkpoints.tensor_file import write_tensors
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.export import export_averaged
 from gossamer.cluster.job import Job
+from gossamer.cluster.model.results import write_final, write_summary
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.folder import ProcessFolder
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
-from gossamer.cluster.storage.checkpoint import OWNER, Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.journal import Journal
-from gossamer.cluster.storage.results import write_final, write_summary
-from gossamer.cluster.storage.tape import TAPE
-from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.cluster.record.journal import Journal
+from gossamer.cluster.record.tape import TAPE
 from gossamer.core.files.checkpoint_folders import LOCK
 from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError, ConfigError

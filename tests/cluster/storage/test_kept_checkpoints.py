@@ -9,12 +9,13 @@ from unittest import mock
 
 import pytest
 
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.remote import UrlCopy
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints, SyncerRounds
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.syncer_saving import MergeSaver
-from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.core.files.checkpoint_folders import read_sealed
 from gossamer.runtime.membership.lineage import Retention, series_of
 from gossamer.runtime.membership.protocol import Rollback

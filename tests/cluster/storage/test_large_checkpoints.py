@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints, SyncerRounds
+from gossamer.cluster.checkpoints.tensor_file import TENSOR_CHECKSUMS
+from gossamer.cluster.checkpoints.user_state import USER_FILE
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.job import Job
-from gossamer.cluster.storage.checked_tensors import TENSOR_CHECKSUMS
-from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.syncer_rounds import SyncerRounds
-from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import moments_of
 from gossamer.core.files.checkpoint_folders import STATE, Damaged, read_sealed, seal
@@ -30,7 +31,7 @@ FILE = WorkerCheckpoints.file
 
 @pytest.fixture(autouse=True)
 def all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.SMALL_BYTES", 0)
+    monkeypatch.setattr("gossamer.cluster.checkpoints.checkpoint.SMALL_BYTES", 0)
 
 
 def trained(rounds: int) -> tuple[Replica, MethodState]:

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from gossamer.cluster.bucket.owner import OWNER, Claim
+from gossamer.cluster.bucket.url_store import UrlStore
 from gossamer.cluster.coordinator.bucket import fetch_store
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.certs import Credentials, issue
-from gossamer.cluster.storage.owner import OWNER, Claim
-from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError, NotOwner
 from harnesses.command_line import folder, gossamer
 from harnesses.coordinators import Worker, running, settings

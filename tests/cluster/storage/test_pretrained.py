@@ -7,8 +7,8 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from gossamer.cluster.storage import pretrained
-from gossamer.cluster.storage.pretrained import saved_places, saved_tensor
+from gossamer.cluster.model import pretrained
+from gossamer.cluster.model.pretrained import saved_places, saved_tensor
 from gossamer.core.files.run_files import EMA_WEIGHTS
 from gossamer.errors import CheckpointError
 

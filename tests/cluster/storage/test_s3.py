@@ -11,11 +11,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from gossamer.cluster.bucket import remote
+from gossamer.cluster.checkpoints.abandoned import ROLLBACKS, write_rollbacks
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.state_copies import copies_folder
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.bucket import fetch_store
-from gossamer.cluster.storage import remote
-from gossamer.cluster.storage.abandoned import ROLLBACKS, write_rollbacks
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.state_copies import copies_folder
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.launch.fetching import export_url

@@ -16,12 +16,13 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from gossamer.cluster import export
+from gossamer.cluster.checkpoints import host_copies, tensor_file
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.host_copies import HostCopies
+from gossamer.cluster.checkpoints.tensor_file import CLOSES, TemporaryTensors
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
+from gossamer.cluster.model.results import read_final, write_final
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.cluster.storage import host_copies, sharded_files
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.host_copies import HostCopies
-from gossamer.cluster.storage.results import read_final, write_final
-from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
 from gossamer.comm.manifest import Item, Writing, parts_of, round_as_sent_
 from gossamer.comm.state import check_state, state_tensors
 from gossamer.core.files.run_files import FINAL
@@ -159,14 +160,14 @@ def test_a_rank_that_does_not_see_the_folder_is_relayed_in_pieces(
     """On its machine an old file has the same name."""
     stale = tmp_path / "stale"
     stale.write_bytes(b"of an earlier run")
-    for function in (sharded_files._identity, sharded_files._write_own, sharded_files._read_own):
+    for function in (tensor_file._identity, tensor_file._write_own, tensor_file._read_own):
 
         def elsewhere(group: ShardGroup, name: str, *args: Any, work: Any = function) -> Any:
             return work(group, str(stale) if group.rank == 1 else name, *args)
 
         monkeypatch.setitem(group_module._FUNCTIONS, group_module._name_of(function), elsewhere)
-    monkeypatch.setattr(sharded_files, "PIECE_BYTES", 1000)
-    sharded_files._warn_of_relay.cache_clear()
+    monkeypatch.setattr(tensor_file, "PIECE_BYTES", 1000)
+    tensor_file._warn_of_relay.cache_clear()
     plain = WorkerCheckpoints(tmp_path / "one").save(*worker_of(None, 1))
     saved, (loaded, blank) = worker_of(sites[3][0], 1), worker_of(sites[3][0], 0)
     gathers.clear()
@@ -185,9 +186,9 @@ def test_a_full_disk_on_one_rank_leaves_no_checkpoint(
     def write(group: ShardGroup, *args: Any) -> int:
         if group.rank == 2:
             raise OSError(28, "No space left on device")
-        return sharded_files._write_own(group, *args)
+        return tensor_file._write_own(group, *args)
 
-    name = group_module._name_of(sharded_files._write_own)
+    name = group_module._name_of(tensor_file._write_own)
     monkeypatch.setitem(group_module._FUNCTIONS, name, write)
     with pytest.raises(OSError, match=r"cannot write checkpoint .* No space .* rank 2"):
         WorkerCheckpoints(tmp_path).save(*worker_of(sites[3][0], 1))

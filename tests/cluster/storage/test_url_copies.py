@@ -16,12 +16,12 @@ from fsspec import AbstractFileSystem, register_implementation
 from fsspec.implementations.memory import MemoryFileSystem
 
 import gossamer as gm
-from gossamer.cluster.storage import downloads, remote
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.mirror import BucketMirror
-from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.cluster.bucket import downloads, remote
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.remote import UrlCopy
+from gossamer.cluster.bucket.url_store import UrlStore
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
+from gossamer.cluster.model.mirror import BucketMirror
 from gossamer.comm import transfers
 from gossamer.core.files.atomic import refuse_url
 from gossamer.core.files.checkpoint_folders import complete, partial_of, read_sealed, seal

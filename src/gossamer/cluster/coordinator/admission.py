@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.changes import shared_part
+from gossamer.cluster.checkpoints.abandoned import ROLLBACKS, beside_store, newest_record
 from gossamer.cluster.net.addresses import dial, is_loopback, is_wildcard, split_address
 from gossamer.cluster.net.certs import COORDINATOR, peer_id_of
 from gossamer.cluster.net.channels import common_name_of
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.settings import USER_TASK
-from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store, newest_record
 from gossamer.core.fingerprint import fingerprint, first_difference
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.methods.base import Method

@@ -20,11 +20,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.bucket.owner import Claim
+from gossamer.cluster.bucket.url_store import UrlStore
+from gossamer.cluster.checkpoints.abandoned import ROLLBACKS, beside_store
+from gossamer.cluster.checkpoints.state_copies import copies_folder
 from gossamer.cluster.coordinator.store import Store
-from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store
-from gossamer.cluster.storage.owner import Claim
-from gossamer.cluster.storage.state_copies import copies_folder
-from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.checkpoint_folders import STATE
 from gossamer.core.files.run_files import ROUND_PREFIX, WORKER_PREFIX, round_of

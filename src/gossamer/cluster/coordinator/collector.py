@@ -22,15 +22,14 @@ import grpc
 
 from gossamer.cluster.coordinator.admission import certified_peer
 from gossamer.cluster.coordinator.restarts import Restart
+from gossamer.cluster.model.best_copy import BestMirror, lacks_best
+from gossamer.cluster.model.mirror import FileRequest, SiteMirror, lack_of_room
+from gossamer.cluster.model.results import adopt_revised
+from gossamer.cluster.model.selection import Selection, Which
 from gossamer.cluster.net.addresses import bulk_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import common_name_of, open_channel
 from gossamer.cluster.outcome import is_launched
-from gossamer.cluster.storage.best_copy import BestMirror, lacks_best
-from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
-from gossamer.cluster.storage.model_files import FileRequest
-from gossamer.cluster.storage.revised_model import adopt_revised
-from gossamer.cluster.storage.selection import Selection, Which
 from gossamer.core.files.checkpoint_folders import remove, written_atomically
 from gossamer.core.files.run_files import (
     BEST,

@@ -3,6 +3,7 @@
 import contextlib
 from typing import Any
 
+from gossamer.cluster.checkpoints.abandoned import beside_store, write_rollbacks
 from gossamer.cluster.coordinator.admission import (
     check_may_stop,
 )
@@ -15,7 +16,6 @@ from gossamer.cluster.net.certs import (
 )
 from gossamer.cluster.net.channels import common_name_of
 from gossamer.cluster.settings import inner_steps_in
-from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
 from gossamer.errors import NotOwner
 from gossamer.events import Leaving
 from gossamer.runtime.membership.protocol import (

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from gossamer.cluster.coordinator.store import Store
-from gossamer.cluster.storage.fold import RunFold
+from gossamer.cluster.record.fold import RunFold
 from gossamer.core.files.atomic import to_json
 from gossamer.core.metrics import METRICS, thinned
 from gossamer.errors import CheckpointError

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any
 
+from gossamer.cluster.bucket.owner import Claim
 from gossamer.cluster.coordinator.adviser import Adviser
 from gossamer.cluster.coordinator.best_round import judge
 from gossamer.cluster.coordinator.bucket import RunBucket
@@ -35,6 +36,7 @@ from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.coordinator.trackers import TrackerFeed
 from gossamer.cluster.coordinator.trial_figures import TrialFigures
+from gossamer.cluster.model.best_record import BestRecord
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.certs import (
     Credentials,
@@ -44,8 +46,6 @@ from gossamer.cluster.net.certs import (
 from gossamer.cluster.net.keepalive import Keepalive
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.storage.best_record import BestRecord
-from gossamer.cluster.storage.owner import Claim
 from gossamer.core.files.atomic import is_launched_folder
 from gossamer.core.redaction import without_secrets
 from gossamer.errors import CheckpointError, ConfigError, NoState

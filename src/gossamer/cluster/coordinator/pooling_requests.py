@@ -4,13 +4,13 @@ import asyncio
 from base64 import b64decode, b64encode
 from typing import Any
 
+from gossamer.cluster.checkpoints.state_copies import StateCopies
 from gossamer.cluster.coordinator.callers import Callers
 from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.evaluation_pool import EvaluationPool
 from gossamer.cluster.coordinator.hosted_run import HostedRun
 from gossamer.cluster.coordinator.metric_series import RunMetricSeries
 from gossamer.cluster.coordinator.scheduler_metrics import SchedulerMetrics
-from gossamer.cluster.storage.state_copies import StateCopies
 from gossamer.runtime.membership.protocol import (
     Accepted,
     DataAnswer,

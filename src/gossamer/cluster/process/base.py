@@ -24,9 +24,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.owner import Claim
+from gossamer.cluster.bucket.remote import UrlCopy
+from gossamer.cluster.checkpoints.update_files import UpdateFiles
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.client import Client, OtherRun
 from gossamer.cluster.job import StepEngine, Work, spec_of
+from gossamer.cluster.model.results import supersede_results
 from gossamer.cluster.net.addresses import advertised, network_id, with_port_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
@@ -48,15 +53,10 @@ from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, pri
 from gossamer.cluster.process.versions import gpu_id_of, gpus_of, platform_of
 from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.progress_lines import ProgressPoint, showing_progress
+from gossamer.cluster.record.folder_settings import restart_warning
+from gossamer.cluster.record.journal import Journal
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.site_name import site_name
-from gossamer.cluster.storage.folder_settings import restart_warning
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.journal import Journal
-from gossamer.cluster.storage.owner import Claim
-from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.results import supersede_results
-from gossamer.cluster.storage.update_files import UpdateFiles
 from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits

@@ -16,6 +16,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from gossamer.cluster.checkpoints.checkpoint import (
+    ANCHORED,
+    EVALUATES_ANCHOR,
+    SHARED_MODEL,
+    Snapshot,
+)
+from gossamer.cluster.checkpoints.user_state import GENERATORS, SHARDS
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import Work
 from gossamer.cluster.process.folder import ProcessFolder
@@ -28,14 +36,6 @@ from gossamer.cluster.process.shutdown import Leaving, Shutdown
 from gossamer.cluster.process.state_copies import (
     StateCopySender,
 )
-from gossamer.cluster.storage.checkpoint import (
-    ANCHORED,
-    EVALUATES_ANCHOR,
-    SHARED_MODEL,
-    Snapshot,
-    WorkerCheckpoints,
-)
-from gossamer.cluster.storage.user_state import GENERATORS, SHARDS
 from gossamer.comm.context import MethodState
 from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.notices import notify, notify_once

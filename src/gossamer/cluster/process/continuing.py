@@ -6,7 +6,7 @@ from typing import Any
 
 from gossamer.cluster.changes import MAY_CHANGE, Changes, changes_between
 from gossamer.cluster.job import Work
-from gossamer.cluster.storage.folder_settings import settings_in
+from gossamer.cluster.record.folder_settings import settings_in
 from gossamer.errors import ConfigError
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.training.layout import ParameterLayout

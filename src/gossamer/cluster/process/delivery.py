@@ -16,9 +16,9 @@ import grpc
 
 from gossamer.cluster.coordinator import collector
 from gossamer.cluster.coordinator.collector import ANSWER, FAILURE, HELLO, RELEASE, SiteHello
+from gossamer.cluster.model.mirror import FileRequest, ModelFiles
 from gossamer.cluster.net.channels import ProcessLink, cancellable
 from gossamer.cluster.outcome import is_launched, is_supervised, report_outcome
-from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
 from gossamer.errors import RunFailed, Undelivered
 from gossamer.notices import notify
 from gossamer.printing import printable

@@ -21,10 +21,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.checkpoints.disk_keeper import DiskKeeper, NeedsTurn
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.job import WorkerJob
+from gossamer.cluster.model.results import (
+    has_final,
+    read_final,
+    read_summary,
+    saved_parameters,
+    write_final,
+    write_final_beside_model,
+)
 from gossamer.cluster.process import late_sites
 from gossamer.cluster.process.data_order import DataOrder
-from gossamer.cluster.process.disk_keeper import DiskKeeper, NeedsTurn
 from gossamer.cluster.process.evaluation import EVALUATION_S, Evaluator
 from gossamer.cluster.process.final_exchanges import FinalExchanges
 from gossamer.cluster.process.member import Member
@@ -34,16 +43,7 @@ from gossamer.cluster.process.run_end import Results
 from gossamer.cluster.process.save_turns import await_turn_for_model
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.stranding import unless_stranded
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
-from gossamer.cluster.storage.journal import Journal
-from gossamer.cluster.storage.results import (
-    has_final,
-    read_final,
-    read_summary,
-    saved_parameters,
-    write_final,
-    write_final_beside_model,
-)
+from gossamer.cluster.record.journal import Journal
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
 from gossamer.core.files.checkpoint_folders import remove

@@ -9,19 +9,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.process.disk_keeper import DiskKeeper
-from gossamer.cluster.process.retention import Keeper
-from gossamer.cluster.process.saving import InThread
-from gossamer.cluster.storage.checkpoint import (
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.remote import UrlCopy
+from gossamer.cluster.checkpoints.checkpoint import (
     Checkpoints,
 )
-from gossamer.cluster.storage.disk_room import DiskRoom
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.journal import Journal
-from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.tape import TAPE, Tape
-from gossamer.cluster.storage.update_files import UpdateFiles
+from gossamer.cluster.checkpoints.disk_keeper import DiskKeeper
+from gossamer.cluster.checkpoints.disk_room import DiskRoom
+from gossamer.cluster.checkpoints.update_files import UpdateFiles
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.process.retention import Keeper
+from gossamer.cluster.process.saving import InThread
+from gossamer.cluster.record.journal import Journal
+from gossamer.cluster.record.tape import TAPE, Tape
 from gossamer.runtime.membership.protocol import (
     Entry,
     View,

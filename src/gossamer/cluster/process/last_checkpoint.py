@@ -13,9 +13,10 @@ from contextlib import ExitStack
 from contextvars import copy_context
 from pathlib import Path
 
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.disk_room import DiskRoom
-from gossamer.cluster.storage.remote import UrlCopy
+from gossamer.cluster.bucket.remote import UrlCopy
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.disk_room import DiskRoom
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.core.tensors.host_memory import return_unused_memory
 from gossamer.errors import GossamerError
 from gossamer.notices import notify

@@ -11,7 +11,7 @@ beginning, and loses nothing. A synchronous site offers its earlier checkpoints.
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.cluster.storage.checkpoint import ORDER
+from gossamer.cluster.checkpoints.checkpoint import ORDER
 from gossamer.decoupled.token_budget import ROUND_UNITS
 from gossamer.methods.base import Method
 from gossamer.runtime.membership.lineage import INTERIM

@@ -18,14 +18,14 @@ from typing import Any
 
 from torch import Tensor
 
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
+from gossamer.cluster.model.mirror import BucketMirror
+from gossamer.cluster.model.results import model_files_of, read_final, read_summary
+from gossamer.cluster.model.selection import read_label
 from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.run_end import finished_workers
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.mirror import BucketMirror
-from gossamer.cluster.storage.results import model_files_of, read_final, read_summary
-from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import kept_from, set_progress
 from gossamer.comm.tasks import in_background

@@ -1,11 +1,11 @@
 """The checkpoints from which a worker offers to resume."""
 
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
 from gossamer.cluster.job import Work
 from gossamer.cluster.process.folder import ProcessFolder
 from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
 from gossamer.cluster.process.last_round import reopening_offer
 from gossamer.cluster.process.run_end import Results
-from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.runtime.membership.protocol import (
     Status,
 )

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from gossamer.cluster.job import Work
-from gossamer.cluster.storage.folder_settings import settings_in
+from gossamer.cluster.record.folder_settings import settings_in
 from gossamer.methods.auto_outer import is_auto, outer_note, resolve_outer
 from gossamer.notices import notify
 from gossamer.outer.rule import OuterValues, outer_values_in

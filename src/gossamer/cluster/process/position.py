@@ -12,9 +12,9 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any
 
+from gossamer.cluster.checkpoints.checkpoint import ORDER
 from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.cluster.process.stream_claims import Broadcast, Gather, StreamClaims
-from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.runtime.membership.spec import ends_at_multiples

@@ -10,7 +10,7 @@ from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.shutdown import Shutdown
 from gossamer.cluster.progress_lines import ProgressPoint
-from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.record.journal import Journal
 from gossamer.core.metrics import EFFECTIVE_STEPS
 from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import PEERS_SHOWN, Busy, ProgressReport, UsedRate

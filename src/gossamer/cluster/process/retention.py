@@ -10,17 +10,18 @@ from functools import cached_property
 from operator import itemgetter
 from pathlib import Path
 
-from gossamer.cluster.storage.abandoned import (
+from gossamer.cluster.bucket.remote import UrlCopy
+from gossamer.cluster.checkpoints.abandoned import (
     ROLLBACKS,
     abandoned_name,
     read_rollbacks,
     write_rollbacks,
 )
-from gossamer.cluster.storage.best_record import BestRecord
-from gossamer.cluster.storage.checkpoint import Checkpoints, WorkerCheckpoints
-from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.results import abandon_results
-from gossamer.cluster.storage.user_state import has_objects
+from gossamer.cluster.checkpoints.checkpoint import Checkpoints
+from gossamer.cluster.checkpoints.user_state import has_objects
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
+from gossamer.cluster.model.best_record import BestRecord
+from gossamer.cluster.model.results import abandon_results
 from gossamer.core.files.checkpoint_folders import newest_whole
 from gossamer.notices import notify
 from gossamer.runtime.host_budget import CANDIDATES_MAX

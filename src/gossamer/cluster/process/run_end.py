@@ -4,13 +4,13 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.bucket.remote import UrlCopy
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.collector import SiteHello
 from gossamer.cluster.job import Work
+from gossamer.cluster.model.results import read_summary, write_summary
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.delivery import LateDelivery, ModelDelivery, report_undelivered
-from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.core.files.run_files import MODEL, worker_name
 from gossamer.errors import RunFailed, TooLate
 from gossamer.runtime.membership.protocol import Peer, View

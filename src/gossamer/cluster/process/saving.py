@@ -21,10 +21,11 @@ from functools import partial
 from statistics import median_low
 from typing import Any, NamedTuple, Protocol
 
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.host_copies import HostCopies
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.process.last_checkpoint import LACKS_LAST
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.comm.tasks import uninterrupted
 from gossamer.core.units import format_bytes
 from gossamer.errors import GossamerError

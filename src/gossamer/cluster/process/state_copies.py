@@ -11,12 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
+from gossamer.cluster.checkpoints.state_copies import StateCopies
+from gossamer.cluster.checkpoints.user_state import RankStates, is_small, small_copy
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StatefulEngine, StepEngine
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.sealing import opened, sealed
-from gossamer.cluster.storage.state_copies import StateCopies
-from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
 from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import View
 

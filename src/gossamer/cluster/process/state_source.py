@@ -13,17 +13,18 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.remote import UrlCopy
 from gossamer.cluster.changes import Changes
+from gossamer.cluster.checkpoints.checkpoint import WEIGHTS_ONLY
+from gossamer.cluster.checkpoints.tensor_file import TemporaryTensors
+from gossamer.cluster.checkpoints.user_state import USER_FILE
+from gossamer.cluster.checkpoints.worker import SavedMoments, WorkerCheckpoints
 from gossamer.cluster.job import StatefulEngine, StepEngine, Work
 from gossamer.cluster.process.continuing import changes_since
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.state_copies import CopyStore
-from gossamer.cluster.storage.checkpoint import WEIGHTS_ONLY, SavedMoments, WorkerCheckpoints
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.tensor_file import TemporaryTensors
-from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.core.files.checkpoint_folders import Damaged, remove

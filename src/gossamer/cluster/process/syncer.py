@@ -26,8 +26,13 @@ from typing import Any
 
 from torch import nn
 
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.bucket.remote import SyncerCopies
+from gossamer.cluster.checkpoints.checkpoint import REMAINDER_STEM, SMALL_BYTES, Snapshot
+from gossamer.cluster.checkpoints.syncer import Remainder, SyncerCheckpoints, SyncerRounds
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.job import StepEngine, SyncerWork
+from gossamer.cluster.model.results import write_summary
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.base import Events, Process, silent
@@ -41,17 +46,6 @@ from gossamer.cluster.process.syncer_model import (
 )
 from gossamer.cluster.process.syncer_saving import MergeSaver
 from gossamer.cluster.progress_lines import ProgressPoint, position_of
-from gossamer.cluster.storage.checkpoint import (
-    REMAINDER_STEM,
-    SMALL_BYTES,
-    Remainder,
-    Snapshot,
-    SyncerCheckpoints,
-)
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.results import write_summary
-from gossamer.cluster.storage.syncer_copies import SyncerCopies
-from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.tasks import in_background, uninterrupted

@@ -9,11 +9,11 @@ from collections import ChainMap
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
-from gossamer.cluster.process.disk_keeper import DiskKeeper
+from gossamer.cluster.checkpoints.checkpoint import Snapshot
+from gossamer.cluster.checkpoints.disk_keeper import DiskKeeper
+from gossamer.cluster.checkpoints.host_copies import HostCopies
+from gossamer.cluster.checkpoints.syncer import SyncerRounds
 from gossamer.cluster.process.saving import NOTICEABLE_S, InThread
-from gossamer.cluster.storage.checkpoint import Snapshot
-from gossamer.cluster.storage.host_copies import HostCopies
-from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.core.units import format_bytes
 from gossamer.notices import notify

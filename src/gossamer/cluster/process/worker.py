@@ -15,7 +15,11 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.bucket.home import Home
 from gossamer.cluster.changes import Changes, step_offset
+from gossamer.cluster.checkpoints.checkpoint import SMALL_BYTES
+from gossamer.cluster.checkpoints.disk_keeper import Attempt, DiskKeeper
+from gossamer.cluster.checkpoints.worker import SavedMoments, WorkerCheckpoints
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import WorkerJob
 from gossamer.cluster.net.channels import ProcessLink
@@ -31,7 +35,6 @@ from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.checkpointer import Checkpointer
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.data_order import DataOrder
-from gossamer.cluster.process.disk_keeper import Attempt, DiskKeeper
 from gossamer.cluster.process.early_ending import EarlyEnding
 from gossamer.cluster.process.ending import Ending, ends_with_average, state_digest
 from gossamer.cluster.process.equal_work import EqualWorkWatch
@@ -63,8 +66,6 @@ from gossamer.cluster.process.state_copies import (
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pack_for_joiner
 from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
-from gossamer.cluster.storage.checkpoint import SMALL_BYTES, SavedMoments, WorkerCheckpoints
-from gossamer.cluster.storage.home import Home
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.comm.tasks import in_background

@@ -16,9 +16,9 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.cluster.storage.read_back import tensor_files
-from gossamer.cluster.storage.state_dicts import decode_state, encode_state
-from gossamer.cluster.storage.tensor_file import storable, write_tensors
+from gossamer.cluster.checkpoints.tensor_file import storable, write_tensors
+from gossamer.cluster.checkpoints.user_state import decode_state, encode_state
+from gossamer.cluster.model.read_back import tensor_files
 from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.core.tensors.values import raw_bytes
 from gossamer.integrations.evaluated_weights import (

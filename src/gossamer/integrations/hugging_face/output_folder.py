@@ -23,8 +23,8 @@ from typing import IO, Any
 
 import torch
 
+from gossamer.cluster.model.output_lock import lock_output
 from gossamer.cluster.process.needs import TrainerFiles
-from gossamer.cluster.storage.output_lock import lock_output
 from gossamer.core.files.run_files import worker_folder
 from gossamer.core.introspection import signature_of
 from gossamer.integrations.hooks import wrap, wrapped

@@ -1,7 +1,7 @@
 """Replaying a run: all its processes in one, event by event in the order of their tapes.
 
 A process's next event takes effect once the replay of its sender has produced the message that it
-names. All tasks that it wakes run before the next event, as in `cluster.storage.turns`. Where
+names. All tasks that it wakes run before the next event, as in `cluster.record.tape`. Where
 several processes are ready, the earliest event is taken, so that few messages have to be stored.
 """
 
@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from gossamer.cluster.changes import MAY_CHANGE, changes_between
-from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job
+from gossamer.cluster.model.averaging import Vectors
 from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.errors import GossamerError, RunFailed, kind_of
 from gossamer.lab.replay.messages import MessageStore

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
-from gossamer.cluster.storage.tape import FINISHED
+from gossamer.cluster.record.tape import FINISHED
 from gossamer.lab.replay.tapes import WITH_TAGS, TapedPart
 from gossamer.runtime.membership.protocol import LEAD_ROUNDS
 from gossamer.sim.faults.settings import BrokenPath, CrashAt, Fault, Faults, JoinAt, LeaveAt

@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job, spec_of
-from gossamer.cluster.storage.tape import FINISHED
+from gossamer.cluster.model.averaging import Vectors
+from gossamer.cluster.record.tape import FINISHED
 from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.mixing.anchored_average import Anchored

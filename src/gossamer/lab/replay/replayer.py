@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, cast
 
 from gossamer import errors
-from gossamer.cluster.storage.tape import NOW
+from gossamer.cluster.record.tape import NOW
 from gossamer.comm.tasks import uninterrupted
 from gossamer.decoupled.letters import Letter
 from gossamer.errors import CommError, RunFailed

@@ -1,4 +1,4 @@
-"""Reading the event tapes of a run; `gossamer.cluster.storage.tape` says what is in them."""
+"""Reading the event tapes of a run; `gossamer.cluster.record.tape` says what is in them."""
 
 import json
 from collections import deque
@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field, ValidationError
 
 from gossamer import errors
 from gossamer.cluster.net.certs import describe_peer
-from gossamer.cluster.storage.tape import NOW, TAPE, TAPE_VERSION, TAPE_VERSIONS
+from gossamer.cluster.record.tape import NOW, TAPE, TAPE_VERSION, TAPE_VERSIONS
 from gossamer.comm.rules import Rules
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, CommError, ConfigError

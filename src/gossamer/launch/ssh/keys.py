@@ -37,7 +37,7 @@ class _Prepared(BaseModel):
     Args:
         keys: the name of their folder.
         run, settings: as in the coordinator's site file.
-        owner: the name by which a bucket knows the keys; see `cluster.storage.owner`.
+        owner: the name by which a bucket knows the keys; see `cluster.bucket.owner`.
         former_owner: that of the lost keys which these replace.
     """
 

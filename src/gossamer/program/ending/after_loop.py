@@ -2,7 +2,7 @@
 
 A run writes its model in the last `run.step`, and the program goes on. Only `run.keep_model()` at
 the run's first site replaces that model, and a Schedule-Free optimizer's evaluation weights do;
-`cluster.storage.selection` says how. A program that changes its weights without the call is told
+`cluster.model.selection` says how. A program that changes its weights without the call is told
 so at its exit.
 
 A Schedule-Free optimizer replaces a schedule's decay by an average of its steps. The model holds
@@ -18,14 +18,14 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.adapters import saves_adapters
-from gossamer.cluster.export import by_folder
-from gossamer.cluster.process.worker import WorkerProcess
-from gossamer.cluster.storage.revised_model import (
+from gossamer.cluster.model.adapters import saves_adapters
+from gossamer.cluster.model.results import (
     note_revised_elsewhere,
     save_revised,
     upload_results,
 )
+from gossamer.cluster.model.writing import by_folder
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.core.files.run_files import PROGRAM_MODEL, UNREVISED_MODEL
 from gossamer.core.tensors.values import is_finite
 from gossamer.errors import CheckpointError, ConfigError

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from torch import nn
 
+from gossamer.cluster.bucket.home import Home
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.results import read_summary
+from gossamer.cluster.model.results import read_summary
 from gossamer.core.files.run_files import worker_folder
 from gossamer.errors import ConfigError
 from gossamer.program.ending.held_weights import Fingerprint

@@ -14,12 +14,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.cluster.export import by_folder
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.pretrained import saved_tensor
-from gossamer.cluster.storage.results import read_summary, unrevised_in
-from gossamer.cluster.storage.revised_model import write_revised
-from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.checkpoints.tensor_file import write_tensors
+from gossamer.cluster.model.pretrained import saved_tensor
+from gossamer.cluster.model.results import read_summary, unrevised_in, write_revised
+from gossamer.cluster.model.writing import by_folder
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.checkpoint_folders import remove
 from gossamer.core.files.stored_tensors import StoredTensors

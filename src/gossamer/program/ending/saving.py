@@ -7,16 +7,16 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.adapters import saves_adapters
-from gossamer.cluster.export import (
+from gossamer.cluster.model.adapters import saves_adapters
+from gossamer.cluster.model.loading import OTHER_WEIGHTS
+from gossamer.cluster.model.program_model import added_parameters, save_program_model, save_weights
+from gossamer.cluster.model.writing import (
     SavesPretrained,
     by_folder,
     is_transformers,
     save_model,
     saving_failure,
 )
-from gossamer.cluster.program_model import added_parameters, save_program_model, save_weights
-from gossamer.cluster.storage.loading import OTHER_WEIGHTS
 from gossamer.core.files.checkpoint_folders import written_atomically
 from gossamer.core.files.run_files import TEMPLATE
 from gossamer.core.introspection import implements

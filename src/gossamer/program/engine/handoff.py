@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from gossamer.cluster.changes import Changes
+from gossamer.cluster.checkpoints.user_state import StateSource
 from gossamer.cluster.job import Losses, Queued
-from gossamer.cluster.storage.user_state import StateSource
 from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.errors import GossamerError, Interrupted, TooLate
 from gossamer.notices import notify

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.storage.user_state import RankStates, StateSource
+from gossamer.cluster.checkpoints.user_state import RankStates, StateSource
 from gossamer.core.tensors.values import is_finite
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.program.engine.handoff import (

@@ -13,7 +13,7 @@ from typing import assert_never
 
 from torch import Tensor, nn
 
-from gossamer.cluster.storage.user_state import StateSource
+from gossamer.cluster.checkpoints.user_state import StateSource
 from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.core.tensors.values import is_finite
 from gossamer.errors import ConfigError

@@ -13,13 +13,13 @@ from contextlib import suppress
 from fractions import Fraction
 from pathlib import Path
 
+from gossamer.cluster.bucket.home import Home
+from gossamer.cluster.checkpoints.abandoned import read_rollbacks
 from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.model.selection import read_label
 from gossamer.cluster.outcome import OUTCOME_VARIABLE, Outcome, report_outcome
 from gossamer.cluster.process.position import ENDLESS, DataPlan
 from gossamer.cluster.program_fingerprint import of_this_process, record_program, recorded_program
-from gossamer.cluster.storage.abandoned import read_rollbacks
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.selection import read_label
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import worker_folder
 from gossamer.errors import ConfigError, Interrupted

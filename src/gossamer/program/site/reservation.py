@@ -5,11 +5,11 @@ import socket
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
+from gossamer.cluster.bucket.home import Home
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import reserve_index
+from gossamer.cluster.model.selection import read_label
 from gossamer.cluster.net.certs import Credentials, own_credentials
-from gossamer.cluster.storage.home import Home
-from gossamer.cluster.storage.selection import read_label
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import worker_folder
 from gossamer.errors import ConfigError, Interrupted

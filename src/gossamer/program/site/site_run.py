@@ -21,10 +21,10 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
+from gossamer.cluster.checkpoints.disk_keeper import Attempt
 from gossamer.cluster.coordinator.reservations import free_port
 from gossamer.cluster.coordinator.run_settings import with_syncers_of
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.disk_keeper import Attempt
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.step_timer import StepTimer, TimedTraining

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.cluster.checkpoints.user_state import decode_state, encode_state
 from gossamer.comm.manifest import is_sendable
 from gossamer.core.files.run_files import KEPT_EXTRA_STATE
 from gossamer.errors import ConfigError

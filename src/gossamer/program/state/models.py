@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.adapters import not_in_base_files, without_base
+from gossamer.cluster.model.adapters import not_in_base_files, without_base
 from gossamer.core.files.run_files import EMA_WEIGHTS, KEPT_BYTES, OUTSIDE_MODEL
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.cluster.checkpoints.user_state import decode_state, encode_state
 from gossamer.program.ranks.site import Site, placed
 from gossamer.training.optimizers.plain_values import flattened, nested
 from gossamer.training.sharding import gathered

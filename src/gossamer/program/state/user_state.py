@@ -23,8 +23,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossamer.cluster.storage.state_dicts import decode_state, encode_state
-from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, RankStates, StateSource
+from gossamer.cluster.checkpoints.user_state import (
+    GENERATORS,
+    SHARDS,
+    RankStates,
+    StateSource,
+    decode_state,
+    encode_state,
+)
 from gossamer.core.private import set_private
 from gossamer.core.seeding import derive_seed
 from gossamer.errors import ConfigError

@@ -827,7 +827,7 @@ class SiteEvaluation(FromProcess):
 
 
 class StateContent(Message):
-    """A site's small `state=`; see `cluster.storage.state_copies`. Empty: there is none."""
+    """A site's small `state=`; see `cluster.checkpoints.state_copies`. Empty: there is none."""
 
     content: Annotated[str, Field(max_length=2 * STATE_COPY_BYTES, pattern=_BASE64)] = ""
 

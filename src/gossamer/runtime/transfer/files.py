@@ -5,7 +5,7 @@ resumes, even from another holder and under another name, and equal tensors cros
 The rest comes from all holders at once, as each has a link of its own. The last pieces are asked
 of several, so that a slow or lost one holds nothing up. No piece is written unless it is verified.
 
-Holders are running sites (`cluster.storage.mirror`), and hosts' disks
+Holders are running sites (`cluster.model.mirror`), and hosts' disks
 (`launch.ssh.fetching.download`).
 """
 

@@ -15,9 +15,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from gossamer.cluster.storage.best_copy import lacks_best, stands_alone
-from gossamer.cluster.storage.best_record import best_in
-from gossamer.cluster.storage.selection import (
+from gossamer.cluster.model.best_copy import lacks_best, stands_alone
+from gossamer.cluster.model.best_record import best_in
+from gossamer.cluster.model.selection import (
     SavedModel,
     is_whole,
     newest_folder,
@@ -46,7 +46,7 @@ from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import BestRound
 
 _ABANDONED_PREFIX = "abandoned-"
-_COPIER = "gossamer.cluster.storage.best_copy"
+_COPIER = "gossamer.cluster.model.best_copy"
 
 
 def newest_round(nodes: list[Node]) -> int | None:

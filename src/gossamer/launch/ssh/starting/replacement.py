@@ -16,11 +16,11 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from gossamer.cluster.storage.abandoned import RESULTS
-from gossamer.cluster.storage.best_record import BestRecord
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
-from gossamer.cluster.storage.selection import is_whole
-from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, USER_FILE
+from gossamer.cluster.checkpoints.abandoned import RESULTS
+from gossamer.cluster.checkpoints.user_state import GENERATORS, SHARDS, USER_FILE
+from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
+from gossamer.cluster.model.best_record import BestRecord
+from gossamer.cluster.model.selection import is_whole
 from gossamer.core.files.checkpoint_folders import STATE, remove
 from gossamer.core.files.run_files import (
     BEST,
