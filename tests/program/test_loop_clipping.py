@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.utils import clip_grad_norm_
 
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.schedule.loop_clipping import LoopClipping
+from gossamer.program.schedule.loop_scaling import LoopClipping
 from gossamer.program.schedule.scaled_steps import LoopNoise, ScaledSteps
 from gossamer.training.scaling.step_factor import Scaling
 
@@ -125,7 +125,7 @@ def test_a_grad_scalers_factor_is_no_noise(is_fused):
 RANK = """
 import sys, torch, torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
-from gossamer.program.schedule.loop_clipping import LoopClipping
+from gossamer.program.schedule.loop_scaling import LoopClipping
 dist.init_process_group("gloo", f"file://{sys.argv[1]}/store", rank=int(sys.argv[2]), world_size=2)
 model = fully_shard(torch.nn.Linear(1, 2, bias=False))
 LoopClipping(model.parameters(), 2)

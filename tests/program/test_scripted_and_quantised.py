@@ -14,7 +14,7 @@ from torch.jit._trace import trace
 
 import gossamer as gm
 from gossamer.errors import ConfigError
-from gossamer.program.ending.module_changes import ModuleChange, ModuleWatch
+from gossamer.program.ending.held_weights import ModuleChange, ModuleWatch
 from harnesses.joining import coordinator
 
 pytestmark = [

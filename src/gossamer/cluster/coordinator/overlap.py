@@ -1,7 +1,7 @@
 """Tells copies of one dataset, with another split or order, from data that each site has alone.
 
-Sites whose data differ send *marks* of randomly drawn examples (`program.loaders.marks`). If each
-of two sites draws n of N examples, and they have all in common, about n² / N marks are equal.
+Sites whose data differ send *marks* of randomly drawn examples (`program.loaders.comparison`). If
+each of two sites draws n of N examples, and they have all in common, about n² / N marks are equal.
 """
 
 import math

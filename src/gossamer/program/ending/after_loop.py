@@ -31,8 +31,14 @@ from gossamer.core.tensors.values import is_finite
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.program.ending import finished_runs
-from gossamer.program.ending.held_weights import Fingerprint, HeldWeights, Reading, is_shard
-from gossamer.program.ending.module_changes import ModuleChange, ModuleWatch
+from gossamer.program.ending.held_weights import (
+    Fingerprint,
+    HeldWeights,
+    ModuleChange,
+    ModuleWatch,
+    Reading,
+    is_shard,
+)
 from gossamer.program.ending.revision import Destination, Revision
 from gossamer.program.ending.saving import save_user_model
 from gossamer.program.engine.engine import UserEngine

@@ -12,7 +12,7 @@ in the code). A prepared loader turns these positions into the user's batches.
 - `user_loader` unwraps and copies the user's `DataLoader`.
 - `batch_division` lowers a site's accumulation and micro-batch; `coupling` measures whether the
   latter may shrink.
-- `comparison` tells whether sites or ranks have the same data, and `marks` how much of it.
+- `comparison` tells whether sites or ranks have the same data, and how much of it.
 - `rank_parts` detects data that the program has already divided over its ranks, and ranks that get
   equal batches from a Trainer's loader.
 """

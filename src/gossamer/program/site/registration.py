@@ -20,8 +20,7 @@ from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.program.loaders.batch_division import ENOUGH_EXAMPLES, BatchDivision
-from gossamer.program.loaders.comparison import sample_or_warn
-from gossamer.program.loaders.marks import Marker, drawn_contents
+from gossamer.program.loaders.comparison import Marker, drawn_contents, sample_or_warn
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.program.preparing import ProgramInputs

@@ -359,7 +359,7 @@ class DataSample(Message):
 
 
 class DataMarks(Message):
-    """Keyed checksums of many of a site's examples; see `program.loaders.marks`."""
+    """Keyed checksums of many of a site's examples; see `program.loaders.comparison`."""
 
     size: Counter | None  # of the dataset; None for a stream, whose first examples these are
     counts_epochs: bool
