@@ -25,7 +25,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.coordinator.history import History
+from gossamer.cluster.coordinator.monitoring.history import History
 from gossamer.cluster.coordinator.store import Store, address_file
 from gossamer.cluster.record.journal import Journal
 from gossamer.core.files.run_files import worker_folder

@@ -34,7 +34,7 @@ import gossamer as gm
 from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import user_configuration
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
+from gossamer.cluster.process.syncers.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.methods import build_method
 from gossamer.program.ranks.site import local_part

@@ -6,7 +6,7 @@ import re
 import pytest
 import torch
 
-from gossamer.cluster.process.syncer_model import check_room
+from gossamer.cluster.process.syncers.syncer_model import check_room
 from gossamer.errors import ConfigError
 from gossamer.methods import build_method
 from gossamer.runtime.memory import PROCESS_BYTES

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 import gossamer.cli
-import gossamer.cluster.process.syncer
+import gossamer.cluster.process.syncers.syncer
 import gossamer.cluster.process.worker
 import gossamer.lab.replay.conductor
 from gossamer.cluster.job import Job

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.cluster.coordinator.programs import Programs
+from gossamer.cluster.coordinator.agreements.programs import Programs
 from gossamer.cluster.program_fingerprint import (
     changes_since,
     of_command,

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.coordinator.same_batches import are_alike
+from gossamer.cluster.coordinator.monitoring.adviser import are_alike
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.process.syncers.syncer import SyncerProcess
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError

@@ -16,7 +16,7 @@ from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import user_configuration
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
+from gossamer.cluster.process.syncers.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.methods import Method
 from gossamer.runtime.membership.spec import SharedSettings

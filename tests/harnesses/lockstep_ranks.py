@@ -14,7 +14,7 @@ from queue import SimpleQueue
 from types import SimpleNamespace
 from unittest import mock
 
-from gossamer.cluster.process.stream_claims import StreamClaims
+from gossamer.cluster.process.data.claims import StreamClaims
 from gossamer.program.loaders import LoaderRun, prepared_loader
 from gossamer.runtime.order.division import Division
 from gossamer.runtime.order.messages import Grant

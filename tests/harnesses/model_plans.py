@@ -12,7 +12,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.process.position import DataPlan
+from gossamer.cluster.process.data.position import DataPlan
 from gossamer.decoupled.default.handover import Handover
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.decoupled.updates.downlink import KEPT_ERROR

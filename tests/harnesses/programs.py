@@ -53,7 +53,7 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, worker_name
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.process.syncers.syncer import SyncerProcess
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.transport.pacing import RateLimiter

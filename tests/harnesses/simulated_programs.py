@@ -17,9 +17,9 @@ from unittest.mock import patch
 
 from torch import Tensor
 
-from gossamer.cluster.process.data_order import DataOrder
-from gossamer.cluster.process.last_round import reopening_offer
-from gossamer.cluster.process.position import DataPlan, Position
+from gossamer.cluster.process.data.data_order import DataOrder
+from gossamer.cluster.process.data.position import DataPlan, Position
+from gossamer.cluster.process.ending.offers import reopening_offer
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import progress_of
 from gossamer.errors import check

@@ -30,7 +30,7 @@ from gossamer.cluster.checkpoints.tensor_file import (
     write_tensors,
     write_with_checksums,
 )
-from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
+from gossamer.cluster.process.saving.saver import finish_last_checkpoints
 from gossamer.comm.mixing.fragments import equal_fragments
 from gossamer.core.files.checkpoint_folders import read_sealed
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed

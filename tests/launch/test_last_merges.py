@@ -15,10 +15,10 @@ from safetensors.torch import load_file
 
 import gossamer as gm
 from gossamer.cli.control import stop
-from gossamer.cluster.process import shutdown
-from gossamer.cluster.process.ending import Ending
-from gossamer.cluster.process.late_sites import waiting_in
-from gossamer.cluster.process.user_syncer import UserSyncerProcess
+from gossamer.cluster.process.ending.ending import Ending
+from gossamer.cluster.process.ending.late_sites import waiting_in
+from gossamer.cluster.process.saving import shutdown
+from gossamer.cluster.process.syncers.user_syncer import UserSyncerProcess
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.decoupled.default.message_size import MessageSizes
 from gossamer.errors import Interrupted, TooLate
@@ -119,7 +119,7 @@ def test_a_syncer_that_is_signalled_as_it_starts_does_the_last_merge(
         return await first_state(syncer, **options)
 
     monkeypatch.setattr(UserSyncerProcess, "_first_state", signalled_meanwhile)
-    monkeypatch.setattr("gossamer.cluster.process.syncer._NOTICE_S", PATIENCE_S)
+    monkeypatch.setattr("gossamer.cluster.process.syncers.syncer._NOTICE_S", PATIENCE_S)
     method, model = gm.DecoupledDiLoCo(inner_steps=2), torch.nn.Linear(2, 1)
     with (
         pytest.raises(Interrupted, match="gracefully"),
@@ -256,8 +256,8 @@ def test_a_site_that_is_restarted_after_the_last_step_gets_the_model_or_its_plac
             torch.testing.assert_close(train(1), other.result(PATIENCE_S), rtol=0, atol=0)
             return
         small_share = 0.0 if lacks == "many updates" else 1000.0
-        monkeypatch.setattr("gossamer.cluster.process.late_sites._SMALL_SHARE", small_share)
-        monkeypatch.setattr("gossamer.cluster.process.late_sites._WAIT_S", 0.0)
+        monkeypatch.setattr("gossamer.cluster.process.ending.late_sites._SMALL_SHARE", small_share)
+        monkeypatch.setattr("gossamer.cluster.process.ending.late_sites._WAIT_S", 0.0)
         with pytest.raises(TooLate, match=r"worker-000/model .* model/ in the run's folder"):
             train(1)
         assert other.result(PATIENCE_S)["1.num_batches_tracked"] > 0

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
+from gossamer.cluster.net.keepalive import CONNECT_KEEPALIVES
 from gossamer.errors import ConfigError
 from gossamer.runtime.membership.donors import choose_donor
 from gossamer.runtime.membership.member_log import MemberLog

@@ -10,7 +10,7 @@ import pytest
 
 import gossamer as gm
 from gossamer.cluster.checkpoints.abandoned import beside_store, write_rollbacks
-from gossamer.cluster.coordinator.admission import decided_rollbacks
+from gossamer.cluster.coordinator.requests.joining import decided_rollbacks
 from gossamer.methods import METHODS
 from gossamer.runtime.membership.lineage import series_of
 from gossamer.runtime.membership.persistence import begun, dump, load

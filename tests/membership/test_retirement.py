@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from test_membership import RUN, Rig
 
-from gossamer.cluster.coordinator.admission import check_growth
+from gossamer.cluster.coordinator.requests.joining import check_growth
 from gossamer.errors import ConfigError
 from gossamer.methods import DecoupledDiLoCo, GASLoC, LocalSGD, Method
 from gossamer.methods.auto_outer import resolve_outer

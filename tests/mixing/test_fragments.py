@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.cluster.process.syncer_model import copy_share
+from gossamer.cluster.process.syncers.syncer_model import copy_share
 from gossamer.comm.mixing.fragments import (
     Fragment,
     Scheme,

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossamer.cluster.process.position import DataPlan, Position
+from gossamer.cluster.process.data.position import DataPlan, Position
 from gossamer.runtime.order.cursor import Cursor
 from gossamer.runtime.order.division import Batching
 from gossamer.runtime.order.ledger import DataLedger, Sites

@@ -15,7 +15,7 @@ import gossamer as gm
 from gossamer.cluster.bucket import remote
 from gossamer.cluster.checkpoints.checkpoint import Snapshot
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
-from gossamer.cluster.process.retention import Keeper
+from gossamer.cluster.process.saving.retention import Keeper
 from gossamer.errors import RunFailed
 from gossamer.runtime.measure.rising_loss import overshoot_warning
 from gossamer.runtime.membership.lineage import ALL_SITES
@@ -117,7 +117,7 @@ def test_a_final_model_that_misses_its_bucket_is_a_failure(
 def test_the_best_few_rounds_wait_for_a_verdict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.cluster.process.retention.CANDIDATES_MAX", 2)
+    monkeypatch.setattr("gossamer.cluster.process.saving.retention.CANDIDATES_MAX", 2)
     checkpoints = WorkerCheckpoints(tmp_path, "a" * 32)
     for number in range(1, 13):
         checkpoints.write(Snapshot(number, {"x": torch.ones(1)}, {ALL_SITES: number < 3}))

@@ -11,7 +11,7 @@ from torch.optim import lr_scheduler as lr
 
 import gossamer as gm
 from gossamer.cluster.changes import check_changes
-from gossamer.cluster.coordinator.step_offsets import StepOffsets
+from gossamer.cluster.coordinator.agreements.step_offsets import StepOffsets
 from gossamer.cluster.settings import CoordinatorSettings, check_given_rounds
 from gossamer.errors import ConfigError
 from gossamer.methods import Method

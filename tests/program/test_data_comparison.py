@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler
 
-from gossamer.cluster.coordinator import declarations
+from gossamer.cluster.coordinator.agreements import declarations
 from gossamer.program.loaders.comparison import sample_of, sample_of_map, sample_of_stream
 from gossamer.program.loaders.sampling import Sampling
 from gossamer.program.loaders.user_loader import UserLoader

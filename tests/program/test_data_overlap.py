@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
-from gossamer.cluster.coordinator.overlap import check_overlap
+from gossamer.cluster.coordinator.agreements.declarations import check_overlap
 from gossamer.program.loaders.comparison import Marker, drawn_contents
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.runtime.membership.protocol import MARKED, DataMarks, Declaration, Stage

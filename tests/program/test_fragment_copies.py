@@ -16,7 +16,7 @@ import gossamer as gm
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process import base, trainer
-from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.process.syncers.syncer import SyncerProcess
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.lab.replay.conductor import Replay

@@ -20,9 +20,10 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.bucket.home import Home
 from gossamer.cluster.checkpoints import checkpoint, host_copies
-from gossamer.cluster.process import last_checkpoint, late_sites
-from gossamer.cluster.process.ending import Ending
-from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
+from gossamer.cluster.process.ending import late_sites
+from gossamer.cluster.process.ending.ending import Ending
+from gossamer.cluster.process.saving import saver
+from gossamer.cluster.process.saving.saver import finish_last_checkpoints
 from gossamer.core.files.checkpoint_folders import complete, read_sealed
 from gossamer.core.files.run_files import FINAL
 from gossamer.core.redaction import COPIED_TO
@@ -185,8 +186,8 @@ def test_on_a_tight_disk_the_program_saves_first(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "gossamer.cluster.process.checkpointer.LastCheckpoint",
-        lambda *given: last_checkpoint.LastCheckpoint(*given[:-1], Mock(free_bytes=lambda: 1)),
+        "gossamer.cluster.process.saving.checkpointer.LastCheckpoint",
+        lambda *given: saver.LastCheckpoint(*given[:-1], Mock(free_bytes=lambda: 1)),
     )
     disk.is_open.set()
     (site,) = train(tmp_path, rounds=2)

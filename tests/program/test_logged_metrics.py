@@ -13,10 +13,10 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.cluster.coordinator.metrics import run_metrics
+from gossamer.cluster.coordinator.monitoring.metrics import run_metrics
 from gossamer.cluster.coordinator.outbox import Outbox
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.logged import LoggedValues, checked_values
+from gossamer.cluster.process.reports.logged import LoggedValues, checked_values
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.progress_lines import position_of
 from gossamer.core import tracking

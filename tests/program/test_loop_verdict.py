@@ -10,7 +10,7 @@ import torch._dynamo
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.process import step_timer
+from gossamer.cluster.process.timing import step_timer
 from gossamer.report.followed import read_runs
 from gossamer.report.page import Page
 from gossamer.report.records import whole_runs

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE, read_outcome
-from gossamer.cluster.process import last_round, stranding
+from gossamer.cluster.process.ending import offers, stranding
 from gossamer.decoupled.token_budget import ROUND_UNITS
 from gossamer.errors import RunFailed
 from gossamer.sim.clock import VirtualLoop
@@ -36,7 +36,7 @@ def test_a_recipe_reopens_its_last_round_if_the_syncers_have_counted_too_little(
 ) -> None:
     label = {"run_id": "a", "generation": 0, "state": {"trained": counted}}
     training = Training(workers=2, rounds=4, tokens=tokens)
-    offer = last_round.reopening_offer({2: label, 4: label}, METHOD, training)
+    offer = offers.reopening_offer({2: label, 4: label}, METHOD, training)
     assert (offer and offer.numbers) == offered
 
 

@@ -16,8 +16,7 @@ from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 import gossamer as gm
-from gossamer.cluster.coordinator.metric_series import MetricSeries
-from gossamer.cluster.coordinator.scheduler_metrics import SchedulerMetrics
+from gossamer.cluster.coordinator.requests.scheduler_metrics import MetricSeries, SchedulerMetrics
 from gossamer.program.schedule.metric_agreement import MetricAgreement
 from gossamer.runtime.membership.protocol import SchedulerMetric, SiteMetrics
 from gossamer.runtime.membership.records import MemberRecord

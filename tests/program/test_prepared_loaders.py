@@ -14,7 +14,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import gossamer as gm
 from gossamer.cluster.checkpoints.user_state import decode_state, encode_state
-from gossamer.cluster.coordinator.declarations import difference
+from gossamer.cluster.coordinator.agreements.declarations import difference
 from gossamer.program.loaders import LoaderRun, prepared_loader, streams
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.program.ranks.tensor_parallel import data_rank

@@ -20,8 +20,7 @@ from gossamer.cluster.checkpoints.checkpoint import Snapshot
 from gossamer.cluster.checkpoints.user_state import USER_FILE, encode_state
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.net.certs import Credentials, issue
-from gossamer.cluster.net.sealing import opened
-from gossamer.cluster.process.state_copies import CopiesAtCoordinator
+from gossamer.cluster.process.saving.state_copies import CopiesAtCoordinator, opened
 from gossamer.cluster.process.state_source import load_from_bucket
 from gossamer.program.trainer_run import TrainerRun
 from harnesses.checkpoints import trained

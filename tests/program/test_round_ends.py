@@ -11,7 +11,7 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.process import worker
-from gossamer.cluster.process.checkpointer import Checkpointer
+from gossamer.cluster.process.saving.checkpointer import Checkpointer
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.program.state.parameters import UserParameters
 from gossamer.runtime.guard import updates

@@ -19,7 +19,7 @@ import torch
 import gossamer as gm
 from gossamer.cli.processes import user_loops_of
 from gossamer.cli.syncer import _job_of_run, _wait_for_settings
-from gossamer.cluster.coordinator.run_settings import (
+from gossamer.cluster.coordinator.agreements.run_settings import (
     method_of,
     settings_to_share,
     with_syncers_of,

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, default_collate
 
 import gossamer as gm
-from gossamer.cluster.process.position import DataPlan, Position, reads_by_cursor
+from gossamer.cluster.process.data.position import DataPlan, Position, reads_by_cursor
 from gossamer.program.loaders import LoaderRun, prepared_loader
 from gossamer.runtime.order.ledger import DataLedger, Sites
 from harnesses import sharded_streams

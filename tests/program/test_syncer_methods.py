@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.net.certs import issue
-from gossamer.cluster.process import user_learners
-from gossamer.cluster.process.syncer_model import check_room
+from gossamer.cluster.process.ending import final_exchanges
+from gossamer.cluster.process.syncers.syncer_model import check_room
 from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.methods import Method
 from gossamer.runtime.transfer import syncer_start
@@ -139,7 +139,7 @@ def test_learners_hear_from_the_coordinator_that_the_others_are_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So that on a broken link they begin the average, whose failure the coordinator resolves."""
-    monkeypatch.setattr(user_learners.DoneLearners, "announce", lambda *_: None)
+    monkeypatch.setattr(final_exchanges.DoneLearners, "announce", lambda *_: None)
     method = gm.AsyncDiLoCo(inner_steps=2)
     with with_syncers(tmp_path, method, 2, 1) as (address, _), ThreadPoolExecutor(2) as threads:
         ends = [threads.submit(learner, address, method, w, 1 + w) for w in range(2)]

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainingArguments
 
 import gossamer as gm
-from gossamer.cluster.process import idling
+from gossamer.cluster.process.reports import wasted_work
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.program import Run
@@ -151,9 +151,9 @@ def test_a_method_that_tokens_cannot_end_is_refused(tmp_path: Path) -> None:
 
 
 def test_only_a_long_wait_is_worth_a_warning() -> None:
-    assert "50%" in str(idling.idle_warning(4, {1: 4, 2: 1}, 100, 60.0))
-    assert idling.idle_warning(2, {1: 1}, 100, 60.0) is None  # it may be a step behind
-    assert idling.idle_warning(4, {1: 1}, 10, 0.1) is None
+    assert "50%" in str(wasted_work.idle_warning(4, {1: 4, 2: 1}, 100, 60.0))
+    assert wasted_work.idle_warning(2, {1: 1}, 100, 60.0) is None  # it may be a step behind
+    assert wasted_work.idle_warning(4, {1: 1}, 10, 0.1) is None
 
 
 @pytest.mark.extended
@@ -161,8 +161,8 @@ def test_only_a_long_wait_is_worth_a_warning() -> None:
 def test_a_worker_that_would_idle_names_the_setting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(idling, "LOOK_EVERY_S", 0.05)
-    monkeypatch.setattr(idling, "IDLE_S", 0.0)
+    monkeypatch.setattr(wasted_work, "LOOK_EVERY_S", 0.05)
+    monkeypatch.setattr(wasted_work, "IDLE_S", 0.0)
     method, told = gm.DecoupledDiLoCo(inner_steps=4), threading.Event()
 
     def listen(kind: str, fields: dict[str, Any]) -> None:

@@ -16,7 +16,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
 import gossamer as gm
 from gossamer.cluster.coordinator import server
-from gossamer.cluster.process.measurements import Measurements
+from gossamer.cluster.process.evaluation import Measurements
 from gossamer.cluster.progress_lines import showing_progress
 from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.integrations import GossamerCallback, LightningCallback

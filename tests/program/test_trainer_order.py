@@ -20,7 +20,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import gossamer as gm
 from gossamer.cluster.model.selection import read_label
-from gossamer.cluster.process import checkpointer
+from gossamer.cluster.process.saving import checkpointer
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers, with_syncers

@@ -21,7 +21,7 @@ from gossamer.cluster.checkpoints.abandoned import newest_record
 from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.server import Coordinator
-from gossamer.cluster.net.revocations import read_editions
+from gossamer.cluster.net.validity import read_editions
 from gossamer.cluster.program_fingerprint import changes_since, of_command, recorded_program
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.lab.replay.tapes import read_tapes

@@ -3,7 +3,7 @@
 import pytest
 
 from gossamer.cli.processes import event_sink
-from gossamer.cluster.process.user_syncer import UserSyncerJob
+from gossamer.cluster.process.syncers.user_syncer import UserSyncerJob
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.report.event_lines import event_line
 from gossamer.runtime.membership.protocol import Entry, Loss

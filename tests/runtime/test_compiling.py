@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.cluster.process.user_syncer import UserSyncerProcess
+from gossamer.cluster.process.syncers.user_syncer import UserSyncerProcess
 from gossamer.comm.codec import kernels
 from gossamer.runtime.compiling import prepare_kernels
 from harnesses.joining import coordinator_and_syncers

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import gossamer as gm
-from gossamer.cluster.coordinator.adviser import Adviser
+from gossamer.cluster.coordinator.monitoring.adviser import Adviser
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.comm.mixing.costs import COMPILED, FRAGMENT_S, SiteWork, partial_costs
 from gossamer.decoupled.codec_costs import costs_with

@@ -33,8 +33,8 @@ from gossamer.cluster.checkpoints.tensor_file import write_tensors
 from gossamer.cluster.full_device import MARK_VARIABLE
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.logged import LoggedValues, checked_values
-from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.process.reports.logged import LoggedValues, checked_values
+from gossamer.cluster.process.syncers.syncer import SyncerProcess
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.transport.copier import Copier, Copy

@@ -213,7 +213,7 @@ def launch(
 
         launch_on_hosts(context.params | {"words": program, "recipe": recipe}, changes)
         return
-    from gossamer.cluster.coordinator.metrics_server import check_metrics_address
+    from gossamer.cluster.coordinator.monitoring.metrics_server import check_metrics_address
 
     _refuse_options_of_hosts(context.params)
     check_metrics_address(metrics)

@@ -187,7 +187,7 @@ def _write(measured: MeasuredLinks, out: Path) -> None:
     """Write the result as a [network] table with a path for each pair."""
     import tomli_w
 
-    from gossamer.cluster.probe.verdict import verdict_of
+    from gossamer.cluster.probe.findings import verdict_of
     from gossamer.lab.plan.links import network_of_pairs
     from gossamer.report.run_folder import write_file
 
@@ -220,7 +220,7 @@ def _rounded(seconds: list[list[float]]) -> list[list[float]]:
 
 
 def _as_json(measured: MeasuredLinks, out: Path) -> dict[str, Any]:
-    from gossamer.cluster.probe.verdict import verdict_of
+    from gossamer.cluster.probe.findings import verdict_of
 
     pairs = [
         {"source": i, "destination": j, **found.model_dump(), **verdict_of(found)._asdict()}
@@ -257,7 +257,7 @@ def _table(measured: MeasuredLinks) -> Table:
 
 def _limits_table(measured: MeasuredLinks) -> Table:
     """Return a line for each pair with what limits it, and below them what the user can do."""
-    from gossamer.cluster.probe.verdict import verdict_of
+    from gossamer.cluster.probe.findings import verdict_of
     from gossamer.report.tables import plain_table
 
     rows = []

@@ -233,7 +233,7 @@ def coordinator(
     log_with_times()
     require_cluster_extra()
     with large_imports():
-        from gossamer.cluster.coordinator.metrics_server import check_metrics_address
+        from gossamer.cluster.coordinator.monitoring.metrics_server import check_metrics_address
         from gossamer.cluster.net.sockets import allow_many_sockets
         from gossamer.deployment import coordinator_of
         from gossamer.runtime.membership.protocol import PreparedRun

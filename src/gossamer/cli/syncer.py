@@ -37,7 +37,7 @@ from gossamer.errors import ConfigError, Interrupted
 
 if TYPE_CHECKING:
     from gossamer.cluster.net.channels import ProcessLink
-    from gossamer.cluster.process.user_syncer import UserSyncerJob
+    from gossamer.cluster.process.syncers.user_syncer import UserSyncerJob
     from gossamer.recipe.loading import Recipe
     from gossamer.runtime.membership.protocol import RunSettings
 
@@ -109,8 +109,8 @@ def syncer(
     require_cluster_extra()
     with large_imports():
         from gossamer.cluster.bucket.home import Home
-        from gossamer.cluster.process.syncer import SyncerProcess
-        from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
+        from gossamer.cluster.process.syncers.syncer import SyncerProcess
+        from gossamer.cluster.process.syncers.user_syncer import UserSyncerJob, UserSyncerProcess
         from gossamer.deployment import job_of, settings_of
 
     give_name(name)
@@ -161,7 +161,7 @@ def _given_recipe(
 
 async def _wait_for_settings(link: ProcessLink, *, tied: bool) -> RunSettings:
     """Return the coordinator's settings. Raises `Interrupted` on a signal or its launcher's end."""
-    from gossamer.cluster.coordinator.run_settings import fetch_settings
+    from gossamer.cluster.coordinator.agreements.run_settings import fetch_settings
 
     task = asyncio.create_task(fetch_settings(link.coordinator, link.credentials, link.proxy))
     is_stopped = asyncio.Event()
@@ -190,8 +190,8 @@ def _job_of_run(
     changes: list[str],
 ) -> UserSyncerJob:
     """Return the run's job, with the options that were given, which the coordinator compares."""
-    from gossamer.cluster.coordinator.run_settings import method_of
-    from gossamer.cluster.process.user_syncer import UserSyncerJob
+    from gossamer.cluster.coordinator.agreements.run_settings import method_of
+    from gossamer.cluster.process.syncers.user_syncer import UserSyncerJob
     from gossamer.deployment import settings_of
 
     if run.has_recipe:

@@ -12,7 +12,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import is_wildcard, split_address
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.channels import new_server, stop_server
-from gossamer.cluster.net.expiry import ExpiryNotes
+from gossamer.cluster.net.validity import ExpiryNotes
 from gossamer.cluster.relay.protocol import FRAME_BYTES
 from gossamer.cluster.relay.server import WINDOW_BYTES, RelayService, relay_connections
 from gossamer.errors import ConfigError, RunFailed

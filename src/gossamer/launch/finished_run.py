@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from gossamer.cluster.bucket.owner import Claim
 from gossamer.cluster.bucket.url_store import UrlStore
+from gossamer.cluster.coordinator.agreements.programs import Programs
 from gossamer.cluster.coordinator.bucket import read_state
-from gossamer.cluster.coordinator.programs import Programs
 from gossamer.cluster.coordinator.store import is_store, peek_state
 from gossamer.cluster.outcome import FAILED_ENDS, Outcome, read_run_end
 from gossamer.cluster.program_fingerprint import (

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from gossamer.cluster.coordinator.client import Client, JoinRefused
 from gossamer.cluster.coordinator.place_leases import LEASE_S, RENEW_S
-from gossamer.cluster.net.revocations import REVOKED
+from gossamer.cluster.net.validity import REVOKED
 from gossamer.cluster.outcome import FAILED_ENDS, Outcome, read_run_end
 from gossamer.core.files.checkpoint_folders import FolderLock
 from gossamer.core.process.signals import signals_call

@@ -17,7 +17,7 @@ from gossamer.cluster.net.certs import (
     issue,
     revoke,
 )
-from gossamer.cluster.net.revocations import REVOKED_FILE
+from gossamer.cluster.net.validity import REVOKED_FILE
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.core.files.checkpoint_folders import FolderLock
 from gossamer.core.redaction import without_secrets

@@ -15,7 +15,7 @@ from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.model.results import read_summary
 from gossamer.cluster.outcome import Outcome
-from gossamer.cluster.process.position import ENDLESS
+from gossamer.cluster.process.data.position import ENDLESS
 from gossamer.cluster.record.folder_settings import configurations_in
 from gossamer.cluster.settings import check_given_rounds
 from gossamer.core.checks import LOCAL_WORKERS_MAX, check_limit

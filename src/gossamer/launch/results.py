@@ -1,8 +1,9 @@
 """The results in a launched run's folder: `model/`, `summary.json` and `report.html`.
 
-Each worker has judged its model, and written it into its own folder (`cluster.process.ending`).
-Those folders are here, or copies of them: the coordinator's `delivered/`, or a download over SSH.
-`export_newest` chooses among them, and every launcher ends with `write_results`.
+Each worker has judged its model, and written it into its own folder
+(`cluster.process.ending.ending`). Those folders are here, or copies of them: the coordinator's
+`delivered/`, or a download over SSH. `export_newest` chooses among them, and every launcher ends
+with `write_results`.
 
 One worker's `failure` spoils the run, and is in the run's summary. The model is still written,
 and then the launcher exits with code 3.

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.coordinator.metrics_server import serving_metrics
+from gossamer.cluster.coordinator.monitoring.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.addresses import reachable
 from gossamer.cluster.net.certs import describe_peer

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from gossamer.cluster.net import expiry
+from gossamer.cluster.net import validity
 from gossamer.cluster.net.certs import (
     COORDINATOR,
     RELAY_NAME,
@@ -21,8 +21,8 @@ from gossamer.cluster.net.certs import (
     identity_of,
     worker_name,
 )
-from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import ForeignPeer
+from gossamer.cluster.net.validity import REVOKED
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.run_files import SITE_FILE_NOTE
 from gossamer.core.fingerprint import fingerprint
@@ -236,7 +236,7 @@ def read_site_file(path: Path, *, may_be_expired: bool = False) -> SiteFile:
         end = min(identity_of(pem).end for pem in _public_certificates(file))
     except KeyError, ValueError:
         raise _damaged(path) from None
-    if end <= expiry.utc_now() and not may_be_expired:
+    if end <= validity.utc_now() and not may_be_expired:
         raise ConfigError(
             f"{path} expired on {end:%Y-%m-%d}; renew it with `gossamer prepare --out DIR` where "
             f"the run was prepared, and copy the new {file.name}.json here"

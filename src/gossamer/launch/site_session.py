@@ -27,7 +27,7 @@ from typing import Any
 from gossamer.cluster.bucket.url_store import UrlStore
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
-from gossamer.cluster.net.revocations import REVOKED_FILE
+from gossamer.cluster.net.validity import REVOKED_FILE
 from gossamer.cluster.outcome import (
     FAILED_ENDS,
     Outcome,

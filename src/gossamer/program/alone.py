@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gossamer.cluster.process.base import Events
-from gossamer.cluster.process.position import ENDLESS
+from gossamer.cluster.process.data.position import ENDLESS
 from gossamer.cluster.process.trainer import BusyKind
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method

@@ -18,7 +18,7 @@ from gossamer.cluster.bucket.url_store import UrlStore
 from gossamer.cluster.model.results import read_summary, upload_results, write_summary
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.evaluation import report_held_out
-from gossamer.cluster.process.logged import LoggedValues
+from gossamer.cluster.process.reports.logged import LoggedValues
 from gossamer.core.files.checkpoint_folders import remove
 from gossamer.core.files.run_files import SUMMARY, UNREVISED_MODEL, worker_name
 from gossamer.errors import ConfigError

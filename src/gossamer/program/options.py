@@ -14,8 +14,8 @@ from typing import Any
 
 import torch.distributed as dist
 
+from gossamer.cluster.coordinator.agreements.run_settings import method_of
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.coordinator.run_settings import method_of
 from gossamer.cluster.environment import PREFIX, WorkerEnvironment, sign_of_launcher
 from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.certs import own_credentials

@@ -13,7 +13,7 @@ from typing import Any, Self, overload
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.process.logged import checked_values
+from gossamer.cluster.process.reports.logged import checked_values
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.notices import notify

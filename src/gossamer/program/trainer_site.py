@@ -4,7 +4,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeGuard
 
 from gossamer.cluster.process.evaluation import DELIVERY_S
-from gossamer.cluster.process.run_end import finished_workers
+from gossamer.cluster.process.member import finished_workers
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.program.run import Run
 from gossamer.program.site.site_run import SiteRun

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gossamer.cluster.coordinator.history import History
+from gossamer.cluster.coordinator.monitoring.history import History
 from gossamer.cluster.coordinator.store import Store, check_store_version, is_in_use, is_store
 from gossamer.core.files.metrics_file import METRICS
 from gossamer.core.files.run_files import SUMMARY, WORKER_GLOB

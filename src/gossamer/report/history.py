@@ -1,4 +1,4 @@
-"""A run's history as its coordinator keeps it (`cluster.coordinator.history`), for reports.
+"""A run's history as its coordinator keeps it (`cluster.coordinator.monitoring.history`), for reports.
 
 The coordinator has summed the sites up with `RunFold`. Its curves are thinned one by one, so they
 cannot be folded again: this module only arranges them.
@@ -16,7 +16,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned, order_of
+from gossamer.cluster.coordinator.monitoring.history import INCIDENTS, is_abandoned, order_of
 from gossamer.core.redaction import without_values
 from gossamer.core.shell import printable
 from gossamer.recipe.loading import flat

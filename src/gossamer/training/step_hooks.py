@@ -4,7 +4,7 @@ Any thread may add and remove hooks on the steps of all optimizers. PyTorch iter
 hooks during a step, and raises an error if another thread changes them meanwhile. So it gets one
 hook of each kind for good, which calls the current ones.
 
-A real run times an engine's steps through a `StepWatcher`; see `cluster.process.step_timer`.
+A real run times an engine's steps through a `StepWatcher`; see `cluster.process.timing.step_timer`.
 """
 
 import threading

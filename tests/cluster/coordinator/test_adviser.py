@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 import gossamer as gm
-from gossamer.cluster.coordinator import adviser
+from gossamer.cluster.coordinator.monitoring import adviser
 from gossamer.runtime.membership.protocol import Report
 from gossamer.runtime.performance.costs import ArithmeticTime, ModelSize, RoundSums
 from gossamer.runtime.performance.remedies import Load, for_merges

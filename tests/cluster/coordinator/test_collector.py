@@ -22,8 +22,7 @@ from gossamer.cluster.model import mirror
 from gossamer.cluster.model.mirror import FileRequest, ModelFiles
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, read_outcome
-from gossamer.cluster.process.delivery import ModelDelivery
-from gossamer.cluster.process.run_end import Results
+from gossamer.cluster.process.ending.delivery import ModelDelivery, Results
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.launch.site_file import read_site_file
 from harnesses.command_line import folder, gossamer

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.cluster.coordinator.declarations import Declarations, difference
+from gossamer.cluster.coordinator.agreements.declarations import Declarations, difference
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.runtime.membership.persistence import begun
 from gossamer.runtime.membership.protocol import DataSample, Declaration, Length, SiteData, Stage

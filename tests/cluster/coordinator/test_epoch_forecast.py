@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.coordinator import forecasts
-from gossamer.cluster.coordinator.forecasts import Outlook
+from gossamer.cluster.coordinator.monitoring import forecasts
+from gossamer.cluster.coordinator.monitoring.forecasts import Outlook
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.runtime.performance import pace
 from gossamer.runtime.performance.alone import TimeAlone

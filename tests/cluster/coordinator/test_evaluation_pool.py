@@ -1,6 +1,6 @@
 """Each of the programs' evaluations is pooled, however the sites' steps and speeds differ."""
 
-from gossamer.cluster.coordinator.evaluation_pool import EvaluationPool
+from gossamer.cluster.coordinator.requests.pooling import EvaluationPool
 from gossamer.runtime.membership.protocol import SiteEvaluation
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from gossamer.cluster.coordinator import outbox
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.coordinator.history import History
+from gossamer.cluster.coordinator.monitoring.history import History
 from gossamer.cluster.coordinator.store import Store, forget_state
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess

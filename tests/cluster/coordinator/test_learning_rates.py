@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossamer.cluster.coordinator.learning_rates import RateComparison
+from gossamer.cluster.coordinator.monitoring.adviser import RateComparison
 from gossamer.runtime.membership.protocol import UsedRate
 
 

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from gossamer.cli import run
-from gossamer.cluster.coordinator.metrics_server import serving_metrics
+from gossamer.cluster.coordinator.monitoring.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net import certs
 from gossamer.runtime.membership.lineage import series_of
@@ -39,14 +39,16 @@ async def test_metrics_follow_a_lost_site_a_rollback_and_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     still = SimpleNamespace(time=time.time, monotonic=lambda: 0.0)  # the last scrape is never late
-    monkeypatch.setattr("gossamer.cluster.coordinator.metrics_server.time", still)
+    monkeypatch.setattr("gossamer.cluster.coordinator.monitoring.metrics_server.time", still)
     target, last = reserve_address(), []
 
     def scrape_last(code: str, text: str, severity: str) -> None:
         if code == "waits_for_scrape":
             last.append(asyncio.create_task(scrape(target)))
 
-    monkeypatch.setattr("gossamer.cluster.coordinator.metrics_server.notify", scrape_last)
+    monkeypatch.setattr(
+        "gossamer.cluster.coordinator.monitoring.metrics_server.notify", scrape_last
+    )
     async with (
         running(tmp_path, clock=ManualClock(), workers=2) as (it, address),
         serving_metrics(it, target, asyncio.Event()),

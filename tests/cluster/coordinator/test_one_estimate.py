@@ -9,9 +9,9 @@ import pytest
 from rich.console import Console
 
 from gossamer.cli.control import _headline
-from gossamer.cluster.coordinator import history
-from gossamer.cluster.coordinator.forecasts import TimeLeft
-from gossamer.cluster.coordinator.metrics_server import _Collector
+from gossamer.cluster.coordinator.monitoring import history
+from gossamer.cluster.coordinator.monitoring.forecasts import TimeLeft
+from gossamer.cluster.coordinator.monitoring.metrics_server import _Collector
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.progress_lines import position_of
 from gossamer.core.units import format_duration

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster.coordinator.history import History
+from gossamer.cluster.coordinator.monitoring.history import History
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.record.fold import RunFold
 from gossamer.program.engine.evaluation import sums_of

@@ -13,8 +13,8 @@ from torch import nn
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.coordinator.history import CODES_MAX
-from gossamer.cluster.coordinator.metrics_server import serving_metrics
+from gossamer.cluster.coordinator.monitoring.history import CODES_MAX
+from gossamer.cluster.coordinator.monitoring.metrics_server import serving_metrics
 from gossamer.core.files.metrics_file import MetricsFile
 from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import MAX_MESSAGE_BYTES, encode

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import gossamer as gm
 from gossamer.cluster.changes import check_changes
-from gossamer.cluster.coordinator.site_sizes import SiteSizes
+from gossamer.cluster.coordinator.agreements.site_sizes import SiteSizes
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.program.site.registration import described_own_data, examples_in

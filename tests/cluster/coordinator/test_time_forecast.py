@@ -4,8 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.cluster.coordinator.forecasts import TimeForecast
-from gossamer.cluster.coordinator.trial_figures import TrialFigures
+from gossamer.cluster.coordinator.monitoring.forecasts import TimeForecast, TrialFigures
 from gossamer.runtime.performance.alone import TRIAL_VARIABLE, Trial
 from gossamer.runtime.performance.costs import ModelSize, RunCosts, SiteCosts, Tally, Workload
 from gossamer.runtime.performance.goodput import Accounts, Effort

@@ -10,9 +10,14 @@ import pytest
 
 from gossamer.cluster.coordinator import hosted_run, server
 from gossamer.cluster.net.channels import open_channel
-from gossamer.cluster.net.keepalive import GROWN_MAX_S, Keepalive, growing_timeout
-from gossamer.cluster.net.marked_sockets import MarkedSocket, can_read_sockets, marked_sockets
-from gossamer.cluster.net.silence import SilenceRule, _Connection
+from gossamer.cluster.net.keepalive import (
+    GROWN_MAX_S,
+    Keepalive,
+    SilenceRule,
+    _Connection,
+    growing_timeout,
+)
+from gossamer.cluster.net.socket_info import MarkedSocket, can_read_sockets, marked_sockets
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.runtime.membership.spec import Ping
 from gossamer.sim.clock import VirtualLoop
@@ -106,7 +111,7 @@ def test_every_second_attempt_to_connect_gets_twice_as_long(
 def test_grpc_has_the_fixed_timeouts_where_sockets_cannot_be_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossamer.cluster.net.silence.can_read_sockets", lambda: False)
+    monkeypatch.setattr("gossamer.cluster.net.keepalive.can_read_sockets", lambda: False)
     assert rule().new_mark() == 1500 * KEEPALIVE_S
     assert rule().grpc_connect_s == 3 * KEEPALIVE_S
 

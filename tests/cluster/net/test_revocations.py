@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from gossamer.cli import run
-from gossamer.cluster.coordinator import callers
 from gossamer.cluster.coordinator.client import Client, JoinRefused
+from gossamer.cluster.coordinator.requests import callers
 from gossamer.cluster.coordinator.server import Coordinator
-from gossamer.cluster.net import certs, expiry
+from gossamer.cluster.net import certs, validity
 from gossamer.cluster.net.certs import VALID_FOR, Credentials, identity_of
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
@@ -208,10 +208,10 @@ async def test_a_coordinator_without_its_store_does_not_take_a_revoked_worker_ov
 
 
 def test_each_stage_before_an_expiry_is_announced_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    end, notes = datetime(2031, 5, 4, 3, 2, tzinfo=UTC), expiry.ExpiryNotes()
+    end, notes = datetime(2031, 5, 4, 3, 2, tzinfo=UTC), validity.ExpiryNotes()
     said = {}
     for hours in range(1000, -10, -1):
-        monkeypatch.setattr(expiry, "utc_now", lambda hours=hours: end - timedelta(hours=hours))
+        monkeypatch.setattr(validity, "utc_now", lambda hours=hours: end - timedelta(hours=hours))
         for message in notes.due({"worker-0": end, "worker-1": end + VALID_FOR}):
             said[hours] = message
     assert list(said) == [30 * 24, 7 * 24, 24, 1, 0]
@@ -239,7 +239,7 @@ async def test_an_expiry_during_a_run_is_announced_and_named_as_the_cause(
         assert "expire" not in warnings_of(it) + "".join(told)
         end = mine.ends["worker-0"]
         for days, words in (-5, "worker-0 will expire on"), (1, "worker-0 expired on"):
-            monkeypatch.setattr(expiry, "utc_now", lambda days=days: end + timedelta(days=days))
+            monkeypatch.setattr(validity, "utc_now", lambda days=days: end + timedelta(days=days))
             await until(lambda words=words: words in warnings_of(it) and words in "".join(told))
         assert "the authority (ca.pem)" in told[-1]
         late = Worker(address, Credentials.load(made, "worker-1"))
@@ -282,7 +282,7 @@ async def test_a_peers_expiry_is_named_to_the_sound_worker_which_stays(
         for worker in fleet:
             await worker.join()
         await fleet[1].sees(lambda view: view.phase == "running")
-        monkeypatch.setattr(expiry, "utc_now", lambda: datetime.now(UTC) + timedelta(days=41))
+        monkeypatch.setattr(validity, "utc_now", lambda: datetime.now(UTC) + timedelta(days=41))
         await until(lambda: "worker-0 expired" in warnings_of(it))
         assert "worker-0 expired" in it.status().note
         while not it.membership.losses:

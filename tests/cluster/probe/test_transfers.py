@@ -12,7 +12,7 @@ from gossamer.cli import probe
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.probe import Probe, transfers
 from gossamer.cluster.probe.findings import Finding
-from gossamer.cluster.probe.schedule import schedule_of
+from gossamer.cluster.probe.site import schedule_of
 from gossamer.cluster.probe.transfers import LIMITS, measure_path
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.growth import PathState

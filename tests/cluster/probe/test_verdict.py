@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
-from gossamer.cluster.probe.findings import Finding, TcpEvidence
-from gossamer.cluster.probe.tcp_watch import TcpWatch
-from gossamer.cluster.probe.verdict import verdict_of
+from gossamer.cluster.net.socket_info import TcpUsage, tcp_usage
+from gossamer.cluster.probe.findings import Finding, TcpEvidence, verdict_of
+from gossamer.cluster.probe.transfers import TcpWatch
 
 MBIT = 1e6 / 8
 WINDOW = {"window_limited_alone": 0.1}

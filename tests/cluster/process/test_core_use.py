@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossamer.cluster.process import core_use
-from gossamer.cluster.process.core_use import CoreUse
+from gossamer.cluster.process.timing import core_use
+from gossamer.cluster.process.timing.core_use import CoreUse
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.runtime.performance.costs import Tally
 

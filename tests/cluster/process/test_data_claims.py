@@ -5,7 +5,7 @@ from collections import Counter
 from contextlib import closing
 from types import SimpleNamespace
 
-from gossamer.cluster.process.data_claims import DataClaims
+from gossamer.cluster.process.data.claims import DataClaims
 from gossamer.runtime.order.account import Account
 from gossamer.runtime.order.division import Batching, Division
 from gossamer.runtime.order.ledger import DataLedger, Sites

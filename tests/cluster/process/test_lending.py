@@ -8,7 +8,7 @@ from gossamer.cluster.bucket.home import Home
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.process.state_source import load_from_bucket
-from gossamer.cluster.process.syncer_model import replica_of
+from gossamer.cluster.process.syncers.syncer_model import replica_of
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.runtime.transfer.syncer_link import remainder_of, with_remainder
 from gossamer.training.layout import ParameterLayout, Slot

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster.process import save_schedule, saving, shutdown
-from gossamer.cluster.process.save_schedule import SaveSchedule
+from gossamer.cluster.process.saving import checkpointer, saver, shutdown
+from gossamer.cluster.process.saving.checkpointer import SaveSchedule
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.errors import Interrupted
 from gossamer.program.state import parameters
@@ -60,8 +60,8 @@ def test_a_run_of_an_earlier_release_keeps_saving_each_round() -> None:
 def test_dear_checkpoints_are_saved_at_the_start_and_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(save_schedule, "SMALL_MODEL_BYTES", 0)
-    monkeypatch.setattr(saving.Saver, "cost_s", 1000.0)
+    monkeypatch.setattr(checkpointer, "SMALL_MODEL_BYTES", 0)
+    monkeypatch.setattr(saver.Saver, "cost_s", 1000.0)
     assert saved_after(tmp_path, 8) == [1, 8]
 
 
@@ -69,7 +69,7 @@ def test_sigterm_within_a_long_round_saves_the_one_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shutdown, "GRACE_SHARE", 0.0)
-    monkeypatch.setattr(saving, "HOLDING_SHARE", math.inf)
+    monkeypatch.setattr(saver, "HOLDING_SHARE", math.inf)
     with pytest.raises(Interrupted), joined(tmp_path, 9, checkpoint_every=5) as (run, model):
         for _ in range(3):
             model.weight.data += 1

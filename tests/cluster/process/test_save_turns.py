@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from gossamer.cluster.process.checkpointer import Checkpointer
-from gossamer.cluster.process.save_turns import await_turn_for_model, may_replace
-from gossamer.cluster.process.saving import Saver
+from gossamer.cluster.process.saving.checkpointer import Checkpointer
+from gossamer.cluster.process.saving.save_turns import await_turn_for_model, may_replace
+from gossamer.cluster.process.saving.saver import Saver
 
 
 def member(

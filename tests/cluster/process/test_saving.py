@@ -18,7 +18,8 @@ from gossamer.cluster.checkpoints.checkpoint import Snapshot
 from gossamer.cluster.checkpoints.host_copies import HostCopies
 from gossamer.cluster.checkpoints.tensor_file import write_tensors
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
-from gossamer.cluster.process import base, saving
+from gossamer.cluster.process import base
+from gossamer.cluster.process.saving import saver
 from gossamer.core.files import checkpoint_folders
 from gossamer.errors import Interrupted
 from gossamer.tasks.toy import TinyMLP
@@ -87,7 +88,7 @@ def test_training_continues_until_the_next_checkpoint_is_due(
 ) -> None:
     if is_staged:  # as on a GPU with room
         monkeypatch.setattr(host_copies, "_staged_names", lambda tensors, _: set(tensors))
-    monkeypatch.setattr(saving, "NOTICEABLE_S", 1e-9)
+    monkeypatch.setattr(saver, "NOTICEABLE_S", 1e-9)
     with worker.joined(rounds=5, every=2) as run:
         parameters = worker.train(run, 2)[2]
         momentum = next(iter(worker.optimizer.state.values()))["momentum_buffer"].clone()

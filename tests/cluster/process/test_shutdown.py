@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossamer.cluster.process.shutdown import Shutdown
+from gossamer.cluster.process.saving.shutdown import Shutdown
 from gossamer.core.units import format_duration
 from harnesses.notices import Notices
 

@@ -15,9 +15,9 @@ from torch.nn.modules.module import _has_any_global_hook
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 from torch.utils.checkpoint import checkpoint
 
-from gossamer.cluster.process import batch_trial, step_timer
-from gossamer.cluster.process.scratch import NoTrial
-from gossamer.cluster.process.step_timer import StepTimer, TimedTraining, WholeStep
+from gossamer.cluster.process.timing import batch_trial, step_timer
+from gossamer.cluster.process.timing.scratch import NoTrial
+from gossamer.cluster.process.timing.step_timer import StepTimer, TimedTraining, WholeStep
 
 BATCH, WIDTH, OPTIMIZER_S = 4, 8, 0.5
 CLOCK = SimpleNamespace(now_s=0.0, loading_s=0.0, sizes=set())

@@ -18,7 +18,7 @@ from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.net.certs import issue
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.process.syncers.syncer import SyncerProcess
 from gossamer.comm.state import shared_tensors
 from gossamer.decoupled.letters import LOST
 from gossamer.deployment import job_of

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
-from gossamer.cluster.process.syncer_model import blank_replica, room_for_fragments
+from gossamer.cluster.process.syncers.syncer_model import blank_replica, room_for_fragments
 from gossamer.decoupled.letters import LOST
 from gossamer.lab.replay.conductor import Replay
 from gossamer.lab.replay.tapes import read_tapes

@@ -1,6 +1,6 @@
 """A process says whom it waits for."""
 
-from gossamer.cluster.process.wait_log import WaitLog
+from gossamer.cluster.process.reports.peer_logs import WaitLog
 from gossamer.runtime.membership.protocol import Peer
 
 SLOW = [Peer(worker=1, role="worker", address="10.0.0.1:1", incarnation=1, phase="running")]

@@ -5,9 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from gossamer.cluster.process import trainer
-from gossamer.cluster.process.position import DataPlan
-from gossamer.cluster.process.program_hooks import ProgramHooks
-from gossamer.cluster.process.workload import program_workload
+from gossamer.cluster.process.data.position import DataPlan
+from gossamer.cluster.process.program_hooks import ProgramHooks, program_workload
 from gossamer.runtime.order.division import Batching
 from gossamer.runtime.progress import tally_of
 from gossamer.training.settings import Training

@@ -3,7 +3,7 @@
 import socket
 from unittest.mock import Mock
 
-from gossamer.cluster.relay.detour import Detour
+from gossamer.cluster.relay.tunnels import Detour
 
 
 async def test_a_connection_that_comes_just_before_the_end_is_closed() -> None:

@@ -27,8 +27,8 @@ from gossamer.cluster.export import export_averaged
 from gossamer.cluster.job import Job
 from gossamer.cluster.model.results import write_final, write_summary
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.folder import ProcessFolder
-from gossamer.cluster.process.saving import Saver
+from gossamer.cluster.process.saving.folder import ProcessFolder
+from gossamer.cluster.process.saving.saver import Saver
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.record.journal import Journal

@@ -14,8 +14,8 @@ from gossamer.cluster.bucket.remote import UrlCopy
 from gossamer.cluster.checkpoints.checkpoint import Snapshot
 from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints, SyncerRounds
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
-from gossamer.cluster.process.retention import Keeper
-from gossamer.cluster.process.syncer_saving import MergeSaver
+from gossamer.cluster.process.saving.retention import Keeper
+from gossamer.cluster.process.syncers.syncer_saving import MergeSaver
 from gossamer.core.files.checkpoint_folders import read_sealed
 from gossamer.runtime.membership.lineage import Retention, series_of
 from gossamer.runtime.membership.protocol import Rollback

@@ -23,9 +23,9 @@ from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.ends import DataEnds, memory_of
 from gossamer.cluster.transport.growth import ConnectionSearch
-from gossamer.cluster.transport.lane import Lane, Piece, Push
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
+from gossamer.cluster.transport.pool import Lane, Piece, Push
 from gossamer.cluster.transport.pusher import Cut
 from gossamer.cluster.transport.wire import DTYPES, Reason, are_finite
 from gossamer.comm.tags import Tag
@@ -167,7 +167,7 @@ async def test_a_cancelled_payload_that_is_overwritten_is_withdrawn_and_not_corr
         assert may_write.wait(PATIENCE_S)
         return checksum
 
-    monkeypatch.setattr("gossamer.cluster.transport.lane.xxh3_64_intdigest", pauses)
+    monkeypatch.setattr("gossamer.cluster.transport.pool.xxh3_64_intdigest", pauses)
     async with through_links(keepalive=PATIENCE_S) as (first, second, streams, _):
         transfer = first.send(1, TAG, payload)
         await until(is_summed.is_set)
@@ -288,7 +288,7 @@ async def test_damaged_and_infinite_values_fail_at_both_ends(
 
         await first.send(1, TAG, spoilt, traffic=CONTROL).delivered()  # which may hold any bits
         await fails(1, spoilt, PayloadNotFinite)
-        monkeypatch.setattr("gossamer.cluster.transport.lane.xxh3_64_intdigest", lambda _: 1)
+        monkeypatch.setattr("gossamer.cluster.transport.pool.xxh3_64_intdigest", lambda _: 1)
         await fails(2, LARGE, PayloadCorrupt)
 
 

@@ -8,9 +8,9 @@ from gossamer.cluster.transport.growth import (
     CONNECTIONS_MAX,
     ConnectionSearch,
     PathState,
+    PushThreshold,
     SendWindow,
 )
-from gossamer.cluster.transport.threshold import PushThreshold
 
 TRIP_S = 0.1
 STEP_S = 0.05

@@ -13,9 +13,8 @@ import torch
 from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport import pool, pusher
 from gossamer.cluster.transport.endpoint import GrpcTransport
-from gossamer.cluster.transport.growth import ConnectionSearch, PathState
+from gossamer.cluster.transport.growth import FACTOR, ConnectionSearch, PathState
 from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.threshold import FACTOR
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from harnesses.conformance.harness import numbers, same_bits

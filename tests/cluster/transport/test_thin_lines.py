@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.net.marked_sockets import can_read_sockets
+from gossamer.cluster.net.socket_info import can_read_sockets
 from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.cluster.process.rate_log import RateLog
+from gossamer.cluster.process.reports.peer_logs import RateLog
 from gossamer.cluster.transport import chunked
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter

@@ -2,8 +2,8 @@
 
 The coordinator keeps them beside its store. A site with its own data keeps them in its folder
 instead, as a loader's state may hold examples. Each is a file in the layout of a checkpoint's
-`user.safetensors`, which the site seals for the coordinator (`cluster.net.sealing`). It stays for
-as long as the run can go back to its round.
+`user.safetensors`, which the site seals for the coordinator
+(`cluster.process.saving.state_copies`). It stays for as long as the run can go back to its round.
 """
 
 import re

@@ -8,7 +8,7 @@ import json
 import math
 from collections.abc import Sequence
 
-from gossamer.cluster.coordinator.history import History, Row, order_of
+from gossamer.cluster.coordinator.monitoring.history import History, Row, order_of
 from gossamer.cluster.coordinator.store import Store
 from gossamer.runtime.measure.rising_loss import comparable_losses
 from gossamer.runtime.membership.lineage import is_abandoned

@@ -27,12 +27,11 @@ import grpc.aio
 from gossamer.cluster.coordinator.outbox import Outbox
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, protected_address
 from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_channel
-from gossamer.cluster.net.keepalive import Keepalive, growing_timeout
+from gossamer.cluster.net.keepalive import Keepalive, growing_timeout, stop_watching
 from gossamer.cluster.net.local_users import is_foreign_server
 from gossamer.cluster.net.proxy import checked_proxy, exemption_of
-from gossamer.cluster.net.revocations import REVOKED
-from gossamer.cluster.net.silence import stop_watching
 from gossamer.cluster.net.tls_diagnosis import tls_fault
+from gossamer.cluster.net.validity import REVOKED
 from gossamer.cluster.outcome import report_other_run
 from gossamer.core.fingerprint import canonical, fingerprint
 from gossamer.errors import (

@@ -1,8 +1,8 @@
 """The coordinator's access to the sites' models: for `gossamer export`, and at the end of a run.
 
-Each worker holds a stream open (`cluster.process.delivery`), so no site has to be dialled. On it
-the coordinator sends `FileRequest`s, its own or those of an export, and gets the answers in order.
-A frame begins with a byte for its kind. A worker that is about to end waits for `RELEASE`.
+Each worker holds a stream open (`cluster.process.ending.delivery`), so no site has to be dialled.
+On it the coordinator sends `FileRequest`s, its own or those of an export, and gets the answers in
+order. A frame begins with a byte for its kind. A worker that is about to end waits for `RELEASE`.
 
 The first site's program may change its weights after its loop. That site therefore opens another
 stream once it is released, and the coordinator stays until it has ended that one in the same way.
@@ -20,7 +20,7 @@ from typing import Any
 
 import grpc
 
-from gossamer.cluster.coordinator.admission import certified_peer
+from gossamer.cluster.coordinator.gate import certified_peer
 from gossamer.cluster.coordinator.restarts import Restart
 from gossamer.cluster.model.best_copy import BestMirror, lacks_best
 from gossamer.cluster.model.mirror import FileRequest, SiteMirror, lack_of_room

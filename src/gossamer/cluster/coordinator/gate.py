@@ -4,10 +4,17 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
-from gossamer.cluster.net.certs import Credentials, Identity
-from gossamer.cluster.net.expiry import ExpiryNotes, expired
-from gossamer.cluster.net.revocations import REVOKED, newer_editions, read_editions, why_revoked
-from gossamer.runtime.membership.spec import EventRefused
+from gossamer.cluster.net.certs import Credentials, Identity, peer_id_of
+from gossamer.cluster.net.channels import common_name_of
+from gossamer.cluster.net.validity import (
+    REVOKED,
+    ExpiryNotes,
+    expired,
+    newer_editions,
+    read_editions,
+    why_revoked,
+)
+from gossamer.runtime.membership.spec import EventRefused, RunSpec
 
 
 class Gate:
@@ -79,3 +86,15 @@ class Gate:
     def warnings(self) -> list[str]:
         """Return the warnings of expiry that are due."""
         return self._notes.due(self.ends)
+
+
+def certified_peer(context: Any, worker: int | None, plan: RunSpec) -> int:
+    """Return the peer id in the caller's certificate; refuse it if `worker` names another."""
+    name = common_name_of(context)
+    peer_id = peer_id_of(name, plan.num_workers, plan.num_syncers)
+    if peer_id is None or worker not in (None, peer_id):
+        wanted = "a worker" if worker is None else plan.name_of(worker)
+        raise EventRefused(
+            "identity", f"the certificate of {name!r} is not that of {wanted}", permanent=True
+        )
+    return peer_id

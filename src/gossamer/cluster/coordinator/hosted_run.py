@@ -16,26 +16,25 @@ from functools import cached_property
 from typing import Any
 
 from gossamer.cluster.bucket.owner import Claim
-from gossamer.cluster.coordinator.adviser import Adviser
+from gossamer.cluster.coordinator.agreements.declarations import Declarations
+from gossamer.cluster.coordinator.agreements.programs import Programs
+from gossamer.cluster.coordinator.agreements.site_sizes import SiteSizes
+from gossamer.cluster.coordinator.agreements.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.best_round import judge
 from gossamer.cluster.coordinator.bucket import RunBucket
 from gossamer.cluster.coordinator.client import AWAY_PATIENCE_S, FORGOTTEN
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.coordinator.collector import ModelCollector
-from gossamer.cluster.coordinator.declarations import Declarations
-from gossamer.cluster.coordinator.forecasts import TimeLeft
 from gossamer.cluster.coordinator.gate import Gate
-from gossamer.cluster.coordinator.history import History
+from gossamer.cluster.coordinator.monitoring.adviser import Adviser
+from gossamer.cluster.coordinator.monitoring.forecasts import TimeLeft, TrialFigures
+from gossamer.cluster.coordinator.monitoring.history import History
+from gossamer.cluster.coordinator.monitoring.trackers import TrackerFeed
 from gossamer.cluster.coordinator.place_leases import PlaceLeases
-from gossamer.cluster.coordinator.programs import Programs
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.restarts import Restart
-from gossamer.cluster.coordinator.site_sizes import SiteSizes
-from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.store import Store
-from gossamer.cluster.coordinator.trackers import TrackerFeed
-from gossamer.cluster.coordinator.trial_figures import TrialFigures
 from gossamer.cluster.model.best_record import BestRecord
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.certs import (

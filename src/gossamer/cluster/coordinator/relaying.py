@@ -7,8 +7,7 @@ from typing import Literal
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.net.addresses import Answer, dial
 from gossamer.cluster.net.certs import peer_id_of, peer_name
-from gossamer.cluster.net.keepalive import grown
-from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
+from gossamer.cluster.net.keepalive import CONNECT_KEEPALIVES, grown
 from gossamer.cluster.relay.protocol import RELAYS_MAX, MemberPort, Server
 from gossamer.cluster.relay.server import RelayService
 from gossamer.notices import notify

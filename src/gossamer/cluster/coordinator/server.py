@@ -14,14 +14,14 @@ import grpc
 import grpc.aio
 
 from gossamer.cluster.coordinator.bucket import RunBucket
-from gossamer.cluster.coordinator.callers import Callers
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.coordinator.collector import ModelCollector
 from gossamer.cluster.coordinator.hosted_run import HostedRun, Listener
-from gossamer.cluster.coordinator.metrics_server import serving_metrics
+from gossamer.cluster.coordinator.monitoring.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.place_leases import SPARES_MAX, PlaceLeases
-from gossamer.cluster.coordinator.run_status import run_status
-from gossamer.cluster.coordinator.service import Service
+from gossamer.cluster.coordinator.requests.callers import Callers
+from gossamer.cluster.coordinator.requests.control import run_status
+from gossamer.cluster.coordinator.requests.service import Service
 from gossamer.cluster.coordinator.store import address_file
 from gossamer.cluster.net.certs import (
     Credentials,

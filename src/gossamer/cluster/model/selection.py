@@ -1,10 +1,10 @@
 """The choice of the workers' files that are a run's model.
 
-A finished run's model is the result that its sound workers have written (`cluster.process.ending`),
-or that of all if none is sound. Programs' results are equal, and a recipe's are averaged. A
-*revised* result, with weights that the first site's program has set after its loop, counts alone.
-An unfinished run's model is the mean of the newest whole checkpoints. An export of a named round
-ignores a Trainer's best checkpoint and a revision.
+A finished run's model is the result that its sound workers have written
+(`cluster.process.ending.ending`), or that of all if none is sound. Programs' results are equal, and
+a recipe's are averaged. A *revised* result, with weights that the first site's program has set
+after its loop, counts alone. An unfinished run's model is the mean of the newest whole checkpoints.
+An export of a named round ignores a Trainer's best checkpoint and a revision.
 
 Folders also keep what the run has left behind: results of workers that took no part in its later
 rounds, checkpoints from before it went back, and averages that the others have repeated. Only this

@@ -27,9 +27,15 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from gossamer.cluster.net.addresses import is_loopback, split_address
-from gossamer.cluster.net.expiry import AUTHORITY, ENDS_SOON
 from gossamer.cluster.net.local_users import can_tell_users
-from gossamer.cluster.net.revocations import edition_in, host_name, read_editions, write_editions
+from gossamer.cluster.net.validity import (
+    AUTHORITY,
+    ENDS_SOON,
+    edition_in,
+    host_name,
+    read_editions,
+    write_editions,
+)
 from gossamer.cluster.outcome import is_supervised
 from gossamer.core.checks import CERTIFICATES_MAX, SYNCERS_MAX, check_limit
 from gossamer.core.files.atomic import write_atomically

@@ -1,28 +1,64 @@
-"""gRPC channels and servers, with every timeout derived from the keepalive; see `silence`."""
+"""gRPC channels and servers, with every timeout derived from the keepalive; see `keepalive`.
+
+The handlers of a server without certificates answer only its own user (`OwnCalls`).
+"""
 
 import asyncio
 import logging
-from collections.abc import Iterator
+import os
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
+from urllib.parse import unquote
 
 import grpc
 from grpc import aio
 
-from gossamer.cluster.net.addresses import join_address
+from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.cluster.net.certs import Credentials, Identity, identity_of, protected_address
-from gossamer.cluster.net.keepalive import Keepalive
+from gossamer.cluster.net.keepalive import Keepalive, SilenceRule, watch_silence
 from gossamer.cluster.net.link_options import LinkOptions
-from gossamer.cluster.net.own_calls import OwnCalls
-from gossamer.cluster.net.silence import SilenceRule, watch_silence
+from gossamer.cluster.net.local_users import Endpoint, owner_of_caller
 from gossamer.errors import ConfigError
 
+_Context = aio.ServicerContext[Any, Any]
+_Behaviour = Callable[[Any, _Context], Awaitable[Any]]
+_FOREIGN = "it belongs to another user; without certificates, only that user can take part"
 Options = list[tuple[str, Any]]
 
 _PING_BEHIND_PAYLOAD_S = 600.0  # a socket's buffer of 4 MB empties in this time at 56 kbit/s
 _UNWIND_TURNS = 16  # of the event loop, in which a cancelled handler has ended
 _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
+
+
+class OwnCalls(grpc.GenericRpcHandler):
+    """Wraps the `handlers` of the server at `address`; they are coroutines."""
+
+    def __init__(self, handlers: grpc.GenericRpcHandler, address: Endpoint) -> None:
+        self._handlers = handlers
+        self._address = address
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        """Return the handler of a call, if it has one."""
+        handler: Any = self._handlers.service(handler_call_details)
+        if handler is None:
+            return None
+        sides = (handler.request_streaming, handler.response_streaming)
+        kind = "_".join("stream" if is_streaming else "unary" for is_streaming in sides)
+        return handler._replace(**{kind: self._checked(getattr(handler, kind))})
+
+    def _checked(self, behaviour: _Behaviour) -> _Behaviour:
+        async def checked(request: Any, context: _Context) -> Any:
+            caller = split_address(unquote(context.peer()).partition(":")[2])  # after "ipv4:"
+            owner = owner_of_caller(caller, self._address)
+            if owner is None:
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "the caller has left")
+            if owner != os.geteuid():
+                await context.abort(grpc.StatusCode.PERMISSION_DENIED, _FOREIGN)
+            return await behaviour(request, context)
+
+        return checked
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:

@@ -12,7 +12,7 @@ import sys
 from functools import cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from gossamer.cluster.net.marked_sockets import libc
+from gossamer.cluster.net.socket_info import libc
 
 Endpoint = tuple[str, int]  # an IP address or "localhost", and a port
 

@@ -12,7 +12,7 @@ from gossamer.cluster.net.addresses import is_loopback, is_wildcard, split_addre
 from gossamer.cluster.net.certs import Identity, identity_of
 from gossamer.cluster.net.keepalive import grown, grown_by
 from gossamer.cluster.net.local_users import owner_of_caller
-from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
+from gossamer.cluster.net.socket_info import TcpUsage, tcp_usage
 
 _PROBES_MAX = 6  # unanswered in a row, after which an idle connection has broken
 _PROBE_MAX_S = 600

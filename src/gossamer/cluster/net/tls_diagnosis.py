@@ -9,8 +9,8 @@ import ssl
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
-from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.proxy import connect_by_proxy
+from gossamer.cluster.net.validity import expired
 from gossamer.errors import ConfigError
 
 

@@ -9,7 +9,7 @@ relay, as a run's coordinator is, for the sites that accept no connection.
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch
@@ -26,13 +26,11 @@ from gossamer.cluster.net.addresses import (
 )
 from gossamer.cluster.net.certs import Credentials, protected_address, worker_name
 from gossamer.cluster.net.proxy import checked_proxy, connect_by_proxy
-from gossamer.cluster.net.revocations import read_editions
 from gossamer.cluster.net.sockets import listen_at
 from gossamer.cluster.net.tls_diagnosis import tls_fault
+from gossamer.cluster.net.validity import read_editions
 from gossamer.cluster.probe.findings import Finding, MeasuredLinks
-from gossamer.cluster.probe.link_speed import ANSWER_S
-from gossamer.cluster.probe.schedule import NO_PARTNER, schedule_of, star
-from gossamer.cluster.probe.transfers import LIMITS, LONGEST_S, measure_path
+from gossamer.cluster.probe.transfers import ANSWER_S, LIMITS, LONGEST_S, measure_path
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.relay.server import RelayService
 from gossamer.cluster.transport.endpoint import GrpcTransport
@@ -41,6 +39,7 @@ from gossamer.comm.traffic import CONTROL
 from gossamer.core.checks import PROBED_SITES_MAX
 from gossamer.errors import CommError, ConfigError, RunFailed
 
+NO_PARTNER = -1
 WORKERS_MAX = PROBED_SITES_MAX
 PATIENCE_S = 600.0  # for sites to come, and for worker 0 to be there
 _TURN_S = LONGEST_S + 30.0  # for all pairs of a turn to be done, or to have failed
@@ -52,6 +51,39 @@ _WORKERS = TypeAdapter(list[int])
 _FINDINGS = TypeAdapter(list[tuple[int, int, Finding]])
 
 Notify = Callable[[str], object]
+
+
+def turns(num_workers: int) -> list[list[int]]:
+    """Return each worker's partner in each turn, -1 for none, so that all pairs meet once."""
+    size = num_workers + num_workers % 2
+    ring = list(range(size))
+    found = []
+    for _ in range(size - 1):
+        partners = [NO_PARTNER] * size
+        for first, second in zip(ring[: size // 2], reversed(ring[size // 2 :]), strict=True):
+            partners[first], partners[second] = second, first
+        found.append([p if p < num_workers else NO_PARTNER for p in partners[:num_workers]])
+        ring = [ring[0], ring[-1], *ring[1:-1]]
+    return found
+
+
+def star(num_workers: int) -> list[list[int]]:
+    """Return turns as `turns` does, in which worker 0 meets each other one, and no others meet."""
+    workers = range(num_workers)
+    return [[{0: i, i: 0}.get(worker, NO_PARTNER) for worker in workers] for i in workers[1:]]
+
+
+def schedule_of(num_workers: int, relayed: Collection[frozenset[int]]) -> list[list[int]]:
+    """Return turns as `turns` does, in which a relayed pair has the link of worker 0 to itself."""
+    schedule = [
+        [NO_PARTNER if frozenset((i, j)) in relayed else j for i, j in enumerate(partners)]
+        for partners in turns(num_workers)
+    ]
+    schedule = [partners for partners in schedule if set(partners) != {NO_PARTNER}]
+    for first, second in sorted(map(sorted, relayed)):
+        schedule.append([NO_PARTNER] * num_workers)
+        schedule[-1][first], schedule[-1][second] = second, first
+    return schedule
 
 
 class Probe:

@@ -6,21 +6,28 @@
 2. On a long path both pause, as for a round's training, and then send for a few seconds. What that
    takes beyond latency and rate is the startup: mostly TCP's slow start.
    They send at the same time, as in a run, unless they would share a relay's link.
+
+Before that, `measure_link` finds the latency and the rate of single transfers, over any transport.
+
+`TcpWatch` reads the kernel's counts for the connections on which a site sends, in two phases. While
+there is only one connection, they show what holds a single connection back. Later the link may be
+full, which makes queues and loses packets by itself.
 """
 
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
 from typing import Any, get_args
 
 import torch
+from torch import Tensor
 
+from gossamer.cluster.net.socket_info import TcpUsage
 from gossamer.cluster.probe.findings import Finding, TcpEvidence
-from gossamer.cluster.probe.link_speed import ANSWER_S, FIRST_BYTES, measure_link, noise
-from gossamer.cluster.probe.tcp_watch import TcpWatch, Usages
 from gossamer.cluster.relay.tunnels import PathKind, worst_path
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.growth import PathState
@@ -29,7 +36,15 @@ from gossamer.comm.context import Transfer
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import PayloadCorrupt
+from gossamer.runtime.messaging.transport import Transport
 
+_PINGS = 5
+FIRST_BYTES = 1 << 16
+_BYTES_MAX = 1 << 26
+_GROWTH_MAX = 16.0
+_STEPS = 1000  # messages of one kind in a measurement, at most
+ANSWER_S = 30.0
+Usages = Mapping[Hashable, TcpUsage]  # by connection
 LIMITS = Limits(chunked_max=1)  # a slow link multiplies it
 """For the probe's transport: also on a slow link its payloads go the way of a run's large ones."""
 
@@ -50,6 +65,160 @@ _PIECES_AHEAD = 8
 _PIECE_BYTES_MAX, _AHEAD_BYTES_MAX = 16 << 20, 256 << 20  # the receiver holds the latter in memory
 _THIN_AHEAD_BYTES, _THIN_AHEAD_S = 4 << 20, 4.0  # a slow link's queue holds many round trips
 _LOOK_S = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class LinkSpeed:
+    """A link's one-way latency in seconds, and its bytes per second with traffic both ways."""
+
+    latency_s: float
+    rate: float
+
+
+async def measure_link(
+    transport: Transport, me: int, peer: int, *, turn: int = 0, seconds: float = 1.0
+) -> LinkSpeed:
+    """Measure the link to `peer`, which has to call this function too.
+
+    Args:
+        turn: the number of this measurement; each turn has its own tags.
+        seconds: the target duration of the longest transfer. It takes longer on links of less than
+            64 KiB in that time.
+
+    Raises `CommError` where nothing, or not everything, gets through.
+    """
+    first = turn * _STEPS
+    if me < peer:
+        latency_s = await _ping(transport, peer, first)
+        await _answer_pings(transport, peer, first)
+    else:
+        await _answer_pings(transport, peer, first)
+        latency_s = await _ping(transport, peer, first)
+    sending = asyncio.ensure_future(_send(transport, peer, first, seconds))
+    taking = asyncio.ensure_future(_take(transport, peer, first))
+    try:
+        await taking
+        return LinkSpeed(latency_s, await sending)
+    finally:
+        for task in (sending, taking):
+            task.cancel()
+        await asyncio.gather(sending, taking, return_exceptions=True)
+
+
+def noise(num_bytes: int) -> Tensor:
+    """Return a multiple of `FIRST_BYTES` bytes; links that compress would be too fast for zeros."""
+    block = torch.randint(0, 256, (FIRST_BYTES,), dtype=torch.uint8, device="cpu")
+    return block.repeat(num_bytes // FIRST_BYTES)
+
+
+async def _ping(transport: Transport, peer: int, first: int) -> float:
+    """Return half of the shortest round-trip time."""
+    loop = asyncio.get_running_loop()
+    trips = list[float]()
+    for step in range(first, first + _PINGS):
+        began_s = loop.time()
+        transport.send(peer, Tag("ping", 0, step), torch.zeros(1, device="cpu"), traffic=CONTROL)
+        await transport.recv(peer, Tag("pong", 0, step), ANSWER_S)
+        trips.append(loop.time() - began_s)
+    return min(trips) / 2
+
+
+async def _answer_pings(transport: Transport, peer: int, first: int) -> None:
+    for step in range(first, first + _PINGS):
+        await transport.recv(peer, Tag("ping", 0, step), ANSWER_S)
+        transport.send(peer, Tag("pong", 0, step), torch.zeros(1, device="cpu"), traffic=CONTROL)
+
+
+async def _send(transport: Transport, peer: int, first: int, seconds: float) -> float:
+    """Send growing payloads until one takes long enough, and return the rate.
+
+    The rate comes from the difference between the last two transfers, which cancels the fixed cost
+    of a transfer and its slow start.
+    """
+    loop = asyncio.get_running_loop()
+    size = FIRST_BYTES
+    step = first
+    earlier = (0, 0.0)
+    while True:
+        payload = noise(size)
+        began_s = loop.time()
+        await transport.send(peer, Tag("bulk", 0, step), payload).delivered()
+        took_s = max(loop.time() - began_s, 1e-6)
+        step += 1
+        if took_s >= seconds or size == _BYTES_MAX:
+            break
+        earlier = (size, took_s)
+        growth = min(max(1.25 * seconds / took_s, 2.0), _GROWTH_MAX)
+        size = min(round(size * growth / FIRST_BYTES) * FIRST_BYTES, _BYTES_MAX)
+    await transport.send(peer, Tag("bulk", 0, step), payload[:1]).delivered()
+    more, longer_s = size - earlier[0], took_s - earlier[1]
+    return more / longer_s if longer_s > took_s / 4 else size / took_s
+
+
+async def _take(transport: Transport, peer: int, first: int) -> None:
+    """Receive the peer's payloads, up to the single byte that marks their end."""
+    for step in range(first, first + _STEPS):
+        if (await transport.recv(peer, Tag("bulk", 0, step), ANSWER_S)).numel() == 1:
+            return
+
+
+class TcpWatch:
+    """Collects evidence from its creation on.
+
+    Args:
+        read: returns the usage of the open connections.
+    """
+
+    def __init__(self, read: Callable[[], Usages]) -> None:
+        self._read = read
+        self._at_start = read()
+        self._alone: TcpUsage | None = None  # of the first connection, while it was the only one
+        self._has_grown = False
+        self._at_steady: Usages | None = None
+        self._trips_s: list[float] = []  # since then
+
+    def look(self) -> None:
+        """Take a reading; call it several times in a second."""
+        if self._at_steady is not None:
+            self._trips_s += [usage.round_trip_s for usage in self._used_since(self._at_steady)]
+        elif not self._has_grown:
+            used = self._used_since(self._at_start)
+            self._has_grown = len(used) > 1
+            self._alone = used[0] if len(used) == 1 else self._alone
+
+    def begin_steady(self) -> None:
+        """Note that the number of connections has settled."""
+        self._at_steady = self._read()
+
+    def evidence(self) -> TcpEvidence | None:
+        """Return what the kernel has counted; None if it tells nothing."""
+        self.look()
+        used = self._used_since(self._at_steady or {})
+        if not used or not self._trips_s:
+            return None
+        alone = used if self._alone is None else [self._alone]
+        return TcpEvidence(
+            least_round_trip_s=min(usage.least_round_trip_s for usage in used),
+            round_trip_s=fmean(self._trips_s),
+            loss=_loss(used),
+            window_limited=_window_limited(used),
+            loss_alone=_loss(alone),
+            window_limited_alone=_window_limited(alone),
+            congestion_control=used[0].congestion_control,
+        )
+
+    def _used_since(self, earlier: Usages) -> list[TcpUsage]:
+        usages = [usage.since(earlier.get(key)) for key, usage in self._read().items()]
+        return [usage for usage in usages if usage.segments]
+
+
+def _loss(usages: Sequence[TcpUsage]) -> float:
+    return min(1.0, sum(u.repeated for u in usages) / sum(u.segments for u in usages))
+
+
+def _window_limited(usages: Sequence[TcpUsage]) -> float:
+    busy_s = sum(usage.busy_s for usage in usages)
+    return min(1.0, sum(usage.window_limited_s for usage in usages) / busy_s) if busy_s else 0.0
 
 
 async def measure_path(

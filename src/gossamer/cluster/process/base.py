@@ -34,7 +34,7 @@ from gossamer.cluster.job import StepEngine, Work, spec_of
 from gossamer.cluster.model.results import supersede_results
 from gossamer.cluster.net.addresses import advertised, network_id, with_port_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
-from gossamer.cluster.net.expiry import ExpiryNotes
+from gossamer.cluster.net.validity import ExpiryNotes
 from gossamer.cluster.outcome import (
     RESTARTS,
     Outcome,
@@ -43,15 +43,14 @@ from gossamer.cluster.outcome import (
     report_outcome,
     resuming_command,
 )
-from gossamer.cluster.process.folder import ProcessFolder
+from gossamer.cluster.process.ending.late_sites import left_alone, too_late
+from gossamer.cluster.process.job_settings import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.locality import is_unlimited, link_share, neighbours_of
-from gossamer.cluster.process.logged import LoggedValues
-from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
-from gossamer.cluster.process.rate_log import RateLog
-from gossamer.cluster.process.run_end import left_alone, too_late
+from gossamer.cluster.process.reports.logged import LoggedValues
+from gossamer.cluster.process.reports.peer_logs import RateLog, WaitLog
+from gossamer.cluster.process.reports.versions import gpu_id_of, gpus_of, platform_of
+from gossamer.cluster.process.saving.folder import ProcessFolder
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
-from gossamer.cluster.process.versions import gpu_id_of, gpus_of, platform_of
-from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.progress_lines import ProgressPoint, showing_progress
 from gossamer.cluster.record.folder_settings import restart_warning
 from gossamer.cluster.record.journal import Journal

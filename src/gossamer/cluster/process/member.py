@@ -1,6 +1,8 @@
 """A worker's helper classes need its identity and connections, but must not depend on the worker.
 
 They get this read-only record instead.
+
+The functions beside it are questions about the run that several of them ask.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine
@@ -9,11 +11,10 @@ from typing import Any
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StepEngine, WorkerJob
-from gossamer.cluster.process.saving import InThread
-from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.cluster.process.trainer import InThread, ProcessProgress
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.errors import OutOfSync
-from gossamer.runtime.membership.protocol import View
+from gossamer.runtime.membership.protocol import Peer, View
 from gossamer.runtime.performance.goodput import SiteTime
 from gossamer.training.replica import Replica
 
@@ -72,3 +73,16 @@ class Member:
         """
         site_time = SiteTime(useful_s=self.progress.useful_s(), time_s=self.progress.elapsed_s())
         return (self.client.answer.earlier + site_time).goodput
+
+
+def finished_workers(view: View) -> list[Peer]:
+    """Return the workers that have finished with the final model, without those that came late."""
+    late = {entry.worker for entry in view.entries if entry.start == "over"}
+    done = [peer for peer in view.peers if peer.phase == "finished" and peer.worker not in late]
+    return [peer for peer in done if peer.role == "worker"]
+
+
+def ends_with_average(job: WorkerJob, replica: Replica) -> bool:
+    """Return whether the workers average their models after the last round."""
+    models_differ = not job.method.workers_agree or bool(replica.ema_shapes)
+    return job.shares_final_model and models_differ

@@ -21,10 +21,10 @@ from gossamer.cluster.checkpoints.tensor_file import TemporaryTensors
 from gossamer.cluster.checkpoints.user_state import USER_FILE
 from gossamer.cluster.checkpoints.worker import SavedMoments, WorkerCheckpoints
 from gossamer.cluster.job import StatefulEngine, StepEngine, Work
-from gossamer.cluster.process.continuing import changes_since
+from gossamer.cluster.process.job_settings import changes_since
 from gossamer.cluster.process.member import Member
-from gossamer.cluster.process.retention import Keeper
-from gossamer.cluster.process.state_copies import CopyStore
+from gossamer.cluster.process.saving.retention import Keeper
+from gossamer.cluster.process.saving.state_copies import CopyStore
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.core.files.checkpoint_folders import Damaged, remove

@@ -16,20 +16,20 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from gossamer.cluster.job import GradientEngine, PartsEngine, Queued, StepEngine, TurnTaker
-from gossamer.cluster.process.core_use import CoreUse
-from gossamer.cluster.process.step_timer import recipe_step_timer
+from gossamer.cluster.process.timing.core_use import CoreUse
+from gossamer.cluster.process.timing.step_timer import recipe_step_timer
 from gossamer.comm.ledger import Ledger
 from gossamer.core.process.cores import timing_parts
 from gossamer.core.process.heartbeat import beat, listening
@@ -630,3 +630,10 @@ class ThreadTrainer:
                 replica.parameters, replica.buffers, replica.counters, positions_max
             )
         )
+
+
+class InThread(Protocol):
+    """A function that runs blocking work in the training thread; see `Process._in_thread`."""
+
+    def __call__[R](self, what: str, work: Callable[..., R], *args: Any) -> Awaitable[R]:
+        """Run `work(*args)` in the training thread and return its result; `what` names it."""

@@ -30,41 +30,37 @@ from gossamer.cluster.outcome import (
     report_round,
     resuming_command,
 )
-from gossamer.cluster.process import late_sites
 from gossamer.cluster.process.base import Events, Process, silent
-from gossamer.cluster.process.checkpointer import Checkpointer
-from gossamer.cluster.process.continuing import changes_since, check_fragments
-from gossamer.cluster.process.data_order import DataOrder
-from gossamer.cluster.process.early_ending import EarlyEnding
-from gossamer.cluster.process.ending import Ending, ends_with_average, state_digest
-from gossamer.cluster.process.equal_work import EqualWorkWatch
-from gossamer.cluster.process.evaluation import Evaluator
-from gossamer.cluster.process.idling import warn_of_idling
-from gossamer.cluster.process.last_checkpoint import LastCheckpoint
-from gossamer.cluster.process.measurements import Measurements
-from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.data.data_order import DataOrder
+from gossamer.cluster.process.ending import late_sites
+from gossamer.cluster.process.ending.delivery import Results
+from gossamer.cluster.process.ending.early_ending import EarlyEnding
+from gossamer.cluster.process.ending.ending import Ending, state_digest
+from gossamer.cluster.process.ending.offers import CheckpointOffers
+from gossamer.cluster.process.ending.stranding import unless_stranded
+from gossamer.cluster.process.evaluation import Evaluator, Measurements
+from gossamer.cluster.process.job_settings import changes_since, check_fragments
+from gossamer.cluster.process.member import Member, ends_with_average, finished_workers
 from gossamer.cluster.process.needs import worker_needs
-from gossamer.cluster.process.norm_board import StatusNormBoard
-from gossamer.cluster.process.offers import CheckpointOffers
 from gossamer.cluster.process.program_hooks import ProgramHooks
-from gossamer.cluster.process.reporter import Reporter
-from gossamer.cluster.process.run_end import Results, finished_workers
-from gossamer.cluster.process.save_schedule import SaveSchedule
-from gossamer.cluster.process.saving import Saver
-from gossamer.cluster.process.shutdown import (
+from gossamer.cluster.process.reports.norm_board import StatusNormBoard
+from gossamer.cluster.process.reports.reporter import Reporter
+from gossamer.cluster.process.reports.wasted_work import EqualWorkWatch, warn_of_idling
+from gossamer.cluster.process.saving.checkpointer import Checkpointer, SaveSchedule
+from gossamer.cluster.process.saving.saver import LastCheckpoint, Saver
+from gossamer.cluster.process.saving.shutdown import (
     GRACE_SHARE,  # noqa: F401 (released here)
     LEARNER_GRACE_S,  # noqa: F401
     Leaving,
     Shutdown,
 )
-from gossamer.cluster.process.state_copies import (
+from gossamer.cluster.process.saving.state_copies import (
     CopiesAtCoordinator,
     CopiesAtSite,
     CopyStore,
     StateCopySender,
 )
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pack_for_joiner
-from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle

@@ -10,4 +10,5 @@ first of these paths that works (`dialer`):
     relayed    both dial a relay (`server`), which joins the two tunnels
 
 Each process tells the relays which ports it has (`listener`), so a relay never dials anything.
+`protocol` has the messages, `pipes` copies the bytes, and `tunnels` is what the transport uses.
 """

@@ -16,8 +16,7 @@ from grpc import StatusCode, aio
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.net.channels import caller_of, cancellable
-from gossamer.cluster.net.keepalive import growing_timeout, grown
-from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
+from gossamer.cluster.net.keepalive import CONNECT_KEEPALIVES, growing_timeout, grown
 from gossamer.cluster.relay.forwards import Forwards
 from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import CalledPipe, Pipe, ServedPipe, SocketPipe, Tasks

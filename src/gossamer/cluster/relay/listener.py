@@ -9,8 +9,7 @@ from grpc import StatusCode, aio
 from pydantic import ValidationError
 
 from gossamer.cluster.net.channels import cancellable
-from gossamer.cluster.net.keepalive import grown
-from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
+from gossamer.cluster.net.keepalive import CONNECT_KEEPALIVES, grown
 from gossamer.cluster.relay.pipes import CalledPipe, ServedPipe, SocketPipe, Tasks, splice
 from gossamer.cluster.relay.protocol import (
     RELAY,

@@ -24,7 +24,7 @@ from pydantic import AfterValidator, Field, ValidationError
 from gossamer.cluster.net.addresses import bulk_address, is_loopback, split_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import caller_of, open_channel
-from gossamer.cluster.net.revocations import host_name
+from gossamer.cluster.net.validity import host_name
 from gossamer.errors import ConfigError
 from gossamer.printing import printable
 from gossamer.runtime.membership.protocol import Identity

@@ -17,9 +17,8 @@ from grpc import StatusCode
 
 from gossamer.cluster.net.certs import Identity
 from gossamer.cluster.net.channels import caller_of
-from gossamer.cluster.net.keepalive import grown
-from gossamer.cluster.net.revocations import why_revoked
-from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
+from gossamer.cluster.net.keepalive import CONNECT_KEEPALIVES, grown
+from gossamer.cluster.net.validity import why_revoked
 from gossamer.cluster.relay.pipes import ServedPipe, splice
 from gossamer.cluster.relay.protocol import (
     RELAY,

@@ -1,21 +1,38 @@
-"""One process's tunnels, as its transport uses them: for gRPC channels, and for sockets."""
+"""One process's tunnels, as its transport uses them: for gRPC channels, and for sockets.
+
+gRPC channels dial by themselves, so they get a `Detour`: local ports that lead to a peer's. A rank
+of a site has neither an event loop nor a gRPC server, so it gets a `TunnelThread`.
+"""
 
 import asyncio
 import concurrent.futures
 import contextlib
+import math
 import socket
-from collections.abc import Callable, Iterable, Iterator
+import threading
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
 import grpc
 
+from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.cluster.net.certs import label_of
+from gossamer.cluster.net.channels import new_server, stop_server
 from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.relay.dialer import BY_RELAY, DIRECT, Dialer, Path, Target
 from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import Pipe, SocketPipe, Tasks, splice
-from gossamer.cluster.relay.protocol import TUNNEL, MemberPort, NoPath, ServerAway, TunnelSettings
+from gossamer.cluster.relay.protocol import (
+    FRAME_BYTES,
+    TUNNEL,
+    MemberPort,
+    NoPath,
+    ServerAway,
+    TunnelSettings,
+)
+from gossamer.errors import ConfigError
 from gossamer.notices import notify
 
 PathKind = Literal["direct", "tunnel", "relayed"]  # the best first
@@ -23,6 +40,9 @@ PathKind = Literal["direct", "tunnel", "relayed"]  # the best first
 _REVIEW_S = 600.0  # after which a better path is sought for what is relayed
 _FORWARD_REVIEW_S = 10.0  # likewise, if an SSH forward leads there
 _FLUSH_S = 1.0  # for the last answers of a process that ends
+_HEAD_START_S = 0.25  # in which a near peer is connected, so that nothing is sought
+_CONNECTIONS_MAX = 1024
+_END_S = 3.0
 
 
 def worst_path(kinds: Iterable[PathKind]) -> PathKind:
@@ -289,3 +309,156 @@ def _pass_on(done: asyncio.Task[Any], result: concurrent.futures.Future[Any]) ->
         result.set_exception(error)
     else:
         result.set_result(done.result())
+
+
+def _local_port() -> socket.socket:
+    server = socket.create_server(("127.0.0.1", 0))
+    server.setblocking(False)
+    return server
+
+
+@dataclass(eq=False)
+class Detour:
+    """The search for another path to a peer's gRPC server, and the local ports for that path.
+
+    Args:
+        is_connected: returns whether a direct channel is connected after all.
+        on_open: called when `address` has been set; what it returns is awaited.
+
+    Attributes:
+        address: the local port's, for the control channel; None while that dials the peer.
+        bulk_address: likewise, for the channel of payloads.
+        failure: why the last search has found no path, unless it has only missed a relay.
+        opened_at: the time at which a path was last found or opened.
+    """
+
+    tunnels: Tunnels
+    target: Target
+    is_connected: Callable[[], bool]
+    on_open: Callable[[], Awaitable[None]]
+    address: str | None = None
+    bulk_address: str | None = None
+    failure: str | None = None
+    opened_at: float = -math.inf
+    _tasks: Tasks = field(default_factory=Tasks)
+    _task: asyncio.Task[None] | None = None
+
+    def seek(self) -> None:
+        """Look for a path, unless the direct channel connects soon."""
+        if self._task is None or self._task.done():
+            self._task = self._tasks.start(self._seek())
+
+    async def close(self) -> None:
+        """Close the local ports."""
+        await self._tasks.close()
+
+    async def _seek(self) -> None:
+        await asyncio.sleep(min(_HEAD_START_S, self.tunnels.settings.keepalive_s / 8))
+        if self.is_connected():
+            return
+        try:
+            path = await self.tunnels.find(self.target)
+        except NoPath as error:
+            self._note(error)
+            return
+        if path == DIRECT:
+            self.failure = "it can be dialled, but does not take the connection"
+        elif not self.is_connected():
+            self._note(None)
+            await self._serve()
+
+    async def _serve(self) -> None:
+        loop = asyncio.get_running_loop()
+        with _local_port() as control, _local_port() as bulk:
+            self.address = join_address(*control.getsockname())
+            self.bulk_address = join_address(*bulk.getsockname())
+            await self.on_open()
+            # Not `sock_accept`, which logs a traceback if it is cancelled just as a caller comes.
+            is_called = asyncio.Event()
+            loop.add_reader(control, is_called.set)
+            loop.add_reader(bulk, is_called.set)
+            try:
+                while await is_called.wait():
+                    is_called.clear()
+                    await self._accept(control, is_bulk=False)
+                    await self._accept(bulk, is_bulk=True)
+            finally:
+                loop.remove_reader(control)
+                loop.remove_reader(bulk)
+
+    async def _accept(self, server: socket.socket, *, is_bulk: bool) -> None:
+        try:
+            local, _ = server.accept()
+        except BlockingIOError:
+            return
+        except OSError:  # the caller has left, or there are no file descriptors
+            await asyncio.sleep(0.05)
+        else:
+            # A task that is cancelled before its first step cannot close the socket itself.
+            task = self._tasks.start(self._connect(local, is_bulk=is_bulk))
+            task.add_done_callback(lambda done: local.close() if done.cancelled() else None)
+
+    async def _connect(self, local: socket.socket, *, is_bulk: bool) -> None:
+        try:
+            await self.tunnels.connect(self.target, local, is_bulk=is_bulk)
+        except NoPath as error:
+            self._note(error)
+        else:
+            self._note(None)
+
+    def _note(self, error: NoPath | None) -> None:
+        if error is None:
+            self.failure = None
+            self.opened_at = asyncio.get_running_loop().time()
+        elif not isinstance(error, ServerAway):
+            self.failure = str(error)
+
+
+class TunnelThread:
+    """A thread with `Tunnels`, and with a server at a free port for calls back.
+
+    Args:
+        host, public_host: where it listens, and where peers may try to dial it.
+
+    Raises `ConfigError` if it cannot listen.
+    """
+
+    def __init__(self, settings: TunnelSettings, host: str, public_host: str) -> None:
+        self._started = concurrent.futures.Future[Tunnels]()
+        self._stop = concurrent.futures.Future[None]()
+        work = self._run(settings, host, public_host)
+        self._thread = threading.Thread(
+            target=asyncio.run, args=(work,), name="tunnels", daemon=True
+        )
+        self._thread.start()
+        self.tunnels = self._started.result()
+
+    def close(self) -> None:
+        """Close the tunnels, and wait for the thread."""
+        if not self._stop.done():
+            self._stop.set_result(None)
+        self._thread.join(_END_S)
+
+    async def _run(self, settings: TunnelSettings, host: str, public_host: str) -> None:
+        tunnels = Tunnels(settings, is_quiet=True)
+        try:
+            server, address = new_server(
+                tunnels.handlers(),
+                join_address(host, 0),
+                settings.credentials,
+                settings.keepalive_s,
+                largest_bytes=FRAME_BYTES,
+                connections=_CONNECTIONS_MAX,
+                streams=1,
+                calls=_CONNECTIONS_MAX,
+                carries_payload=True,
+            )
+        except ConfigError as error:
+            self._started.set_exception(error)
+            return
+        await server.start()
+        tunnels.start(join_address(public_host, split_address(address)[1]))
+        self._started.set_result(tunnels)
+        await asyncio.wrap_future(self._stop)
+        await tunnels.close()
+        await stop_server(server, 0)

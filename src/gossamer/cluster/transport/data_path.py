@@ -23,11 +23,11 @@ from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.transport.arrivals import Destination, Progress
 from gossamer.cluster.transport.blocks import ROOM_BYTES, DataPort, Grant, Manifest, new_token
 from gossamer.cluster.transport.ends import LOOPBACK, DataEnds, memory_of
-from gossamer.cluster.transport.lane import OnPushed
+from gossamer.cluster.transport.growth import FACTOR
+from gossamer.cluster.transport.pool import OnPushed
 from gossamer.cluster.transport.pusher import Cut, cuts_of
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.stream import Waiting
-from gossamer.cluster.transport.threshold import FACTOR
 from gossamer.cluster.transport.wire import (
     EAGER_BYTES,
     Header,

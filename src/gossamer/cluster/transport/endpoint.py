@@ -26,9 +26,9 @@ from torch import Tensor
 from gossamer.cluster.net.addresses import reachable, with_port_of
 from gossamer.cluster.net.certs import Credentials, label_of, peer_name, protected_address
 from gossamer.cluster.net.channels import new_server
-from gossamer.cluster.net.revocations import newer_editions
-from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
+from gossamer.cluster.net.keepalive import CONNECT_KEEPALIVES
 from gossamer.cluster.net.sockets import Dial, dial_tcp
+from gossamer.cluster.net.validity import newer_editions
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.relay.server import RelayService
 from gossamer.cluster.relay.tunnels import Tunnels
@@ -318,7 +318,7 @@ class GrpcTransport(Transport, Mail):
             self._spawn(peer.close())
 
     def revoke(self, editions: Mapping[str, int]) -> None:
-        """Refuse certificates older than these editions; see `cluster.net.revocations`."""
+        """Refuse certificates older than these editions; see `cluster.net.validity`."""
         self._editions |= newer_editions(editions, self._editions)
         for worker, peer in self._peers.items():
             edition = self._editions.get(self._name_of(worker), 0)

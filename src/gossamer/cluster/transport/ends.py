@@ -9,13 +9,12 @@ from gossamer.cluster.net.addresses import join_address, reachable
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.sockets import Connection, Dial, allow_many_sockets, dial_tcp
 from gossamer.cluster.relay.tunnels import Tunnels
-from gossamer.cluster.transport.arrivals import Arrivals
+from gossamer.cluster.transport.arrivals import Arrivals, PortServer
 from gossamer.cluster.transport.blocks import DataPort
 from gossamer.cluster.transport.growth import PathState
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.pool import Uplink
-from gossamer.cluster.transport.port import PortServer
 from gossamer.cluster.transport.pusher import Pusher
 from gossamer.core.tensors.values import raw_bytes
 from gossamer.errors import ConfigError

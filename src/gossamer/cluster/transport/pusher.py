@@ -19,8 +19,7 @@ from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.tunnels import Tunnels
 from gossamer.cluster.transport.blocks import BLOCK_BYTES_LEAST, HELLO, DataPort, Grant
 from gossamer.cluster.transport.growth import ConnectionSearch, PathState
-from gossamer.cluster.transport.lane import OnPushed, Piece, Push
-from gossamer.cluster.transport.pool import Pool, Uplink
+from gossamer.cluster.transport.pool import OnPushed, Piece, Pool, Push, Uplink
 from gossamer.cluster.transport.wire import ID_BYTES
 from gossamer.training.sharding import Placement
 

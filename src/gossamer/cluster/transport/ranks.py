@@ -18,7 +18,7 @@ from gossamer.cluster.net.addresses import (
 )
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.relay.protocol import Server, TunnelSettings
-from gossamer.cluster.relay.rank_thread import TunnelThread
+from gossamer.cluster.relay.tunnels import TunnelThread
 from gossamer.cluster.transport.arrivals import Destination, Progress
 from gossamer.cluster.transport.blocks import parse_grant
 from gossamer.cluster.transport.ends import LOOPBACK, DataEnds, memory_of

@@ -17,9 +17,8 @@ from gossamer.cluster.net.channels import (
     caller_of,
     common_name_of,
 )
-from gossamer.cluster.net.keepalive import grown
-from gossamer.cluster.net.revocations import why_revoked
-from gossamer.cluster.net.silence import CONNECT_KEEPALIVES, STALL_KEEPALIVES
+from gossamer.cluster.net.keepalive import CONNECT_KEEPALIVES, STALL_KEEPALIVES, grown
+from gossamer.cluster.net.validity import why_revoked
 from gossamer.cluster.transport.chunked import ChunkReader
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.data_path import DataPath

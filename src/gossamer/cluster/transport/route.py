@@ -17,18 +17,15 @@ from grpc import aio
 
 from gossamer.cluster.net.certs import Credentials, label_of
 from gossamer.cluster.net.channels import open_channel
-from gossamer.cluster.net.expiry import expired
-from gossamer.cluster.net.keepalive import Keepalive
-from gossamer.cluster.net.revocations import host_name
-from gossamer.cluster.net.silence import CONNECT_KEEPALIVES, STALL_KEEPALIVES
-from gossamer.cluster.relay.detour import Detour
+from gossamer.cluster.net.keepalive import CONNECT_KEEPALIVES, STALL_KEEPALIVES, Keepalive
+from gossamer.cluster.net.validity import expired, host_name
 from gossamer.cluster.relay.dialer import Target
 from gossamer.cluster.relay.protocol import Server
-from gossamer.cluster.relay.tunnels import PathKind, Tunnels, worst_path
+from gossamer.cluster.relay.tunnels import Detour, PathKind, Tunnels, worst_path
 from gossamer.cluster.transport.blocks import Grant
+from gossamer.cluster.transport.growth import PushThreshold
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
-from gossamer.cluster.transport.threshold import PushThreshold
 from gossamer.cluster.transport.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_PROCESS_ID
 from gossamer.core.throughput import Throughput
 

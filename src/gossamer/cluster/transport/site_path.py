@@ -25,7 +25,7 @@ from gossamer.cluster.transport.blocks import DataPort, Manifest, pack_grant
 from gossamer.cluster.transport.data_path import Arrival, DataPath, Departure, call_in
 from gossamer.cluster.transport.ends import DataEnds
 from gossamer.cluster.transport.growth import SHORT_S
-from gossamer.cluster.transport.lane import OnPushed
+from gossamer.cluster.transport.pool import OnPushed
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.stream import Waiting
 from gossamer.cluster.transport.wire import DAMAGES, ID_BYTES, Header, Reason, Refused

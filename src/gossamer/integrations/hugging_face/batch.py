@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossamer.cluster.process.scratch import NoTrial, scratch_attributes
+from gossamer.cluster.process.timing.scratch import NoTrial, scratch_attributes
 from gossamer.integrations.hooks import wrapped
 from gossamer.program.state.offloading import offloads_optimizer
 from gossamer.program.trainer_run import TrainerRun

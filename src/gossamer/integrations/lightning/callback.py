@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from gossamer.cluster.process.position import ENDLESS
+from gossamer.cluster.process.data.position import ENDLESS
 from gossamer.core.private import check_versions
 from gossamer.errors import ConfigError
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from gossamer.cluster.process.scratch import NoTrial
+from gossamer.cluster.process.timing.scratch import NoTrial
 from gossamer.integrations.hooks import wrapped
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.trainer_run import TrainerRun

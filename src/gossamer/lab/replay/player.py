@@ -310,7 +310,7 @@ class Player:
             state = lent.restore(replica, type(blank))
             state.residuals.clear()
             return state
-        if about.get("reopens"):  # see `cluster.process.last_round`
+        if about.get("reopens"):  # see `cluster.process.ending.offers`
             state = self._checkpoint(about["round"] + 1).restore(replica, type(blank))
             state.rounds_completed = about["round"]
             return state

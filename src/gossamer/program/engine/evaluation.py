@@ -13,7 +13,7 @@ from typing import Any, SupportsFloat
 import torch
 from torch import nn
 
-from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.cluster.process.timing.scratch import preserved_generators
 from gossamer.core.metrics import NAMES_MAX, is_name
 from gossamer.errors import ConfigError
 from gossamer.notices import notify

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from gossamer.cluster.process.position import Position
+from gossamer.cluster.process.data.position import Position
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.process.position import Position
+from gossamer.cluster.process.data.position import Position
 from gossamer.errors import ConfigError
 from gossamer.program.engine.evaluation import Evaluate
 from gossamer.program.projections.bounds import ProjectSetting

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from torch import Tensor
 from torch.utils.data import DataLoader, default_collate
 
-from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.cluster.process.timing.scratch import preserved_generators
 from gossamer.notices import notify_once
 from gossamer.program.loaders.sampling import (
     EndlessSampler,

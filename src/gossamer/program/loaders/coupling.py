@@ -23,8 +23,12 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from gossamer.cluster.process.global_generators import preserved_generators
-from gossamer.cluster.process.scratch import NoTrial, WriteGuard, scratch_state
+from gossamer.cluster.process.timing.scratch import (
+    NoTrial,
+    WriteGuard,
+    preserved_generators,
+    scratch_state,
+)
 from gossamer.program.loaders.batch_division import ENOUGH_EXAMPLES, MicroBatchLimit
 from gossamer.program.loaders.comparison import first_batch
 from gossamer.program.loaders.sampling import seeded, spare_copy

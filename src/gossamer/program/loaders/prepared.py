@@ -16,7 +16,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from gossamer.cluster.process.position import ENDLESS
+from gossamer.cluster.process.data.position import ENDLESS
 from gossamer.errors import ConfigError
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.loaders.user_loader import SiteLoader, UserLoader

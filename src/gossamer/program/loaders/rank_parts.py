@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from gossamer.cluster.coordinator.declarations import difference
+from gossamer.cluster.coordinator.agreements.declarations import difference
 from gossamer.notices import notify
 from gossamer.program.loaders.comparison import (
     sample_as_alone,

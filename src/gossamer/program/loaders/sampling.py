@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch.utils.data import BatchSampler, IterableDataset, SubsetRandomSampler
 
-from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.cluster.process.timing.scratch import preserved_generators
 from gossamer.errors import ConfigError
 from gossamer.notices import notify_once
 from gossamer.program.loaders.user_loader import UserLoader, shallow_copy

@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 from torch.utils.data._utils import worker as loader_process
 
-from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.cluster.process.timing.scratch import preserved_generators
 from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
 from gossamer.program.loaders.shards import DatasetsShards, LitShards, Shards, WebShards

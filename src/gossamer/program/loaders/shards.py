@@ -20,7 +20,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.cluster.process.timing.scratch import preserved_generators
 from gossamer.core.introspection import signature_of
 from gossamer.core.private import set_private
 from gossamer.errors import ConfigError

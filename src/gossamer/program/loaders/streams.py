@@ -13,7 +13,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, IterableDataset, get_worker_info
 
 from gossamer.cluster.checkpoints.user_state import decode_state, encode_state
-from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.cluster.process.timing.scratch import preserved_generators
 from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
 from gossamer.notices import notify, notify_once

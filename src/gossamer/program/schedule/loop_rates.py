@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from torch.utils.hooks import RemovableHandle
 
 from gossamer.cluster.changes import Changes
-from gossamer.cluster.process.position import Position
+from gossamer.cluster.process.data.position import Position
 from gossamer.notices import notify
 from gossamer.program.ranks.commands import WorkerState
 from gossamer.program.ranks.site import Site, notify_of_site

@@ -25,7 +25,7 @@ from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
 
 from gossamer.cluster.outcome import is_launched
-from gossamer.cluster.process.position import Position
+from gossamer.cluster.process.data.position import Position
 from gossamer.core.private import set_private
 from gossamer.notices import notify
 from gossamer.program.ranks.commands import WorkerState

@@ -1,7 +1,7 @@
 """Makes all sites agree on their batch sizes and the training length before a run starts.
 
 Each site sends the coordinator a `Declaration` of its data loader and length, and waits for the
-agreement. The coordinator's side is `cluster.coordinator.declarations`.
+agreement. The coordinator's side is `cluster.coordinator.agreements.declarations`.
 
 The run's `StepPlan` follows from what the sites' programs have declared.
 """
@@ -18,7 +18,7 @@ from gossamer.cluster.checkpoints.abandoned import read_rollbacks
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.model.selection import read_label
 from gossamer.cluster.outcome import OUTCOME_VARIABLE, Outcome, report_outcome
-from gossamer.cluster.process.position import ENDLESS, DataPlan
+from gossamer.cluster.process.data.position import ENDLESS, DataPlan
 from gossamer.cluster.program_fingerprint import of_this_process, record_program, recorded_program
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import worker_folder

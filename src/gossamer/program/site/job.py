@@ -16,8 +16,7 @@ from torch import nn
 
 from gossamer.cluster.job import user_configuration
 from gossamer.cluster.process.needs import ProgramSizes, TrainerFiles
-from gossamer.cluster.process.program_hooks import ProgramHooks
-from gossamer.cluster.process.workload import program_workload, shared_examples
+from gossamer.cluster.process.program_hooks import ProgramHooks, program_workload, shared_examples
 from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.methods.base import Method
 from gossamer.program.ending.saving import save_user_model

@@ -14,7 +14,7 @@ from fractions import Fraction
 from functools import partial
 from typing import Any
 
-from gossamer.cluster.process.position import ENDLESS, DataPlan, Position, reads_by_cursor
+from gossamer.cluster.process.data.position import ENDLESS, DataPlan, Position, reads_by_cursor
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method

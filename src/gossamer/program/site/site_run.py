@@ -22,12 +22,12 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.checkpoints.disk_keeper import Attempt
+from gossamer.cluster.coordinator.agreements.run_settings import with_syncers_of
 from gossamer.cluster.coordinator.reservations import free_port
-from gossamer.cluster.coordinator.run_settings import with_syncers_of
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.position import Position
+from gossamer.cluster.process.data.position import Position
 from gossamer.cluster.process.program_hooks import ProgramHooks
-from gossamer.cluster.process.step_timer import StepTimer, TimedTraining
+from gossamer.cluster.process.timing.step_timer import StepTimer, TimedTraining
 from gossamer.cluster.process.trainer import BusyKind
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.core.tensors.host_memory import forget_loop, note_loop

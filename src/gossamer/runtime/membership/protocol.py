@@ -248,7 +248,7 @@ class RollbackReply(Message):
 
 
 class OwnData(Message):
-    """The data that only one site has; see `cluster.coordinator.site_sizes`."""
+    """The data that only one site has; see `cluster.coordinator.agreements.site_sizes`."""
 
     examples: Counter | None = None  # None: unknown
     implies_size: bool = False  # its program has `shard=False`, or data that differ
@@ -430,7 +430,7 @@ class ProgramFingerprint(Message):
 
 
 class Declaration(Message):
-    """A program's data and length; see `cluster.coordinator.declarations`."""
+    """A program's data and length; see `cluster.coordinator.agreements.declarations`."""
 
     worker: Index
     stage: Stage
@@ -774,13 +774,13 @@ class Sketch(FromProcess):
 
 
 class EarlyLosses(FromProcess):
-    """The losses of a worker's first steps; see `cluster.coordinator.same_batches`."""
+    """The losses of a worker's first steps; see `cluster.coordinator.monitoring.adviser`."""
 
     losses: Annotated[tuple[float, ...], Field(min_length=8, max_length=256)]
 
 
 class SchedulerMetric(FromProcess):
-    """A site's metric for a scheduler; see `cluster.coordinator.scheduler_metrics`."""
+    """A site's metric for a scheduler; see `cluster.coordinator.requests.scheduler_metrics`."""
 
     step: Counter
     scheduler: Index  # among those of its program that follow a metric
@@ -800,7 +800,7 @@ _Metrics = Annotated[tuple[float | None, ...], Field(max_length=METRICS_MAX)]  #
 
 
 class SiteMetrics(FromProcess):
-    """An asynchronous site's metrics for a scheduler; see `cluster.coordinator.metric_series`."""
+    """An asynchronous site's metrics for a scheduler; see `cluster.coordinator.requests.scheduler_metrics`."""
 
     scheduler: Annotated[int, Field(ge=0, lt=METRICS_MAX)]  # as in `SchedulerMetric`
     # The new ones, each with the run's step.
@@ -817,7 +817,7 @@ class MetricSeriesPart(Message):
 
 
 class SiteEvaluation(FromProcess):
-    """One of a program's evaluations; see `cluster.coordinator.evaluation_pool`."""
+    """One of a program's evaluations; see `cluster.coordinator.requests.pooling`."""
 
     round: Counter
     step: Counter
