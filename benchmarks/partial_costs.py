@@ -15,10 +15,10 @@ import torch
 from torch import nn
 
 from gossamer.comm.codec.kernels import load_kernels
-from gossamer.comm.codec.partial import DENSE, PartialFormat
+from gossamer.comm.codec.partial.formats import DENSE, PartialFormat
 from gossamer.comm.coding import Encoding
+from gossamer.comm.context import Rules
 from gossamer.comm.mixing.fragments import count_for_size, equal_fragments
-from gossamer.comm.rules import Rules
 from gossamer.decoupled.merging.outer_step import IntervalRule, Occasion, OuterState
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.updates.downlink import UpdateSender

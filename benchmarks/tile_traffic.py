@@ -9,10 +9,10 @@ summed over the fragments, which the ranks do one by one.
 import torch
 from torch import nn
 
-from gossamer.comm.codec.partial import PartialCodec, PartialFormat
+from gossamer.comm.codec.partial.formats import PartialCodec, PartialFormat
 from gossamer.comm.mixing.fragments import count_for_size, equal_fragments
 from gossamer.decoupled.vectors.partial_merge import tiles_in
-from gossamer.decoupled.vectors.tile_ranks import owners_of
+from gossamer.decoupled.vectors.tile_batches import owners_of
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.sharding import Placement
 

@@ -21,7 +21,7 @@ from results import RESULTS, SEEDS, Results
 from runs import DEFAULT, Run
 from table import option_parser, print_head, print_row
 
-from gossamer.comm.codec import factor_fit
+from gossamer.comm.codec.partial import factors
 from gossamer.decoupled.default import learner
 from gossamer.decoupled.merging import outer_step, rounding
 from gossamer.decoupled.merging.relearning import Relearning
@@ -35,7 +35,7 @@ WITHOUT: dict[str, AbstractContextManager[Any]] = {
     "held_peak": patch.object(DecoupledDiLoCo, "always_scales", OuterMethod.always_scales),
     "whole_batch_clipping": patch.object(Engine, "_divided_steps", lambda *_: None),
     "partial_merges": patch.object(DecoupledDiLoCo, "has_partial_merges", new=False),
-    "several_terms": patch.object(factor_fit, "_TERMS_MAX", 1),
+    "several_terms": patch.object(factors, "_TERMS_MAX", 1),
     "momentum": patch.object(outer_step, "rarity", lambda *_: 0.0),
     "earlier_momentum": patch.object(outer_step, "_NOISY_RARE_STEPS", 24),
     "lower_rate": patch.object(outer_step, "rate_for_momentum", lambda _: 1.0),

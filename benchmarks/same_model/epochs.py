@@ -32,8 +32,8 @@ from sweep import LINKS, SITES, link_of, on_link
 from table import print_head, print_row
 from time_to_loss import time_to_loss
 
-from gossamer.comm.mixing import costs
 from gossamer.core.units import Range, format_factors
+from gossamer.decoupled import costs
 from gossamer.lab.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
 from gossamer.runtime.performance.epoch_factor import Extent, Fit, Kind, MergePattern
 from tasks import QUICK, TASKS, VOCABULARY, WIDE

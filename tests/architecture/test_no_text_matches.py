@@ -41,7 +41,7 @@ ONLY_FOR_DISPLAY = {  # they shorten a line, or keep it from being shown twice
 NO_MESSAGES = {  # marks of formats, literal types and chat data
     "program/schedule/lengths.py": 1,
     "launch/site_file.py": 1,
-    "tasks/data/answers.py": 1,
+    "tasks/data/chat.py": 1,
     "tasks/data/documents.py": 1,
     "recipe/loading.py": 2,
 }

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossamer.comm.mixing.consensus import HeavyBallGossip, NesterovGossip, consensus_rate
+from gossamer.comm.mixing.spectra import HeavyBallGossip, NesterovGossip, consensus_rate
 from gossamer.comm.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.methods import GASLoC
 from gossamer.report.graph_drawing import adjacency_lines, text_drawing

@@ -9,7 +9,7 @@ import pytest
 from gossamer import errors
 from gossamer.cluster import outcome
 from gossamer.cluster.outcome import Outcome
-from gossamer.stored.endings import current_early_end
+from gossamer.stored.runs import current_early_end
 
 
 @pytest.fixture

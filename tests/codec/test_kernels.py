@@ -16,7 +16,7 @@ from torch import Tensor
 from gossamer.comm.codec import codec_of, kernels
 from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.comm.coding import Encoding
-from gossamer.comm.rules import Rules
+from gossamer.comm.context import Rules
 from gossamer.decoupled.merging.outer_step import (
     WHOLE_RUN,
     FixedRule,

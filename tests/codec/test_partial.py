@@ -8,13 +8,32 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.codec import decoded, encoded
-from gossamer.comm.codec.factor_fit import Matrices, fitted_terms
-from gossamer.comm.codec.factors import decode_factors, encode_factors, factor_bytes
-from gossamer.comm.codec.partial import DENSE, PartialCodec, PartialFormat, TileCodec, format_for
+from gossamer.comm.codec.partial.factors import (
+    Matrices,
+    decode_factors,
+    encode_factors,
+    factor_bytes,
+    fitted_terms,
+)
+from gossamer.comm.codec.partial.formats import (
+    DENSE,
+    PartialCodec,
+    PartialFormat,
+    Tile,
+    TileCodec,
+    TileKind,
+    format_for,
+    tiles_of,
+)
+from gossamer.comm.codec.partial.tile_values import (
+    TileBatch,
+    TileMasks,
+    TileValues,
+    decode_slices,
+    encode_batches,
+    encode_slices,
+)
 from gossamer.comm.codec.registry import unshortened
-from gossamer.comm.codec.slices import decode_slices, encode_slices
-from gossamer.comm.codec.tile_values import TileBatch, TileMasks, TileValues, encode_batches
-from gossamer.comm.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.errors import EncodingError
 
 MATRIX, EDGE, THIN = TileKind

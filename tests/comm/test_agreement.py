@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import who_differs
+from gossamer.comm.all_reduce.agreement import who_differs
 from gossamer.comm.checks import checksum
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round, Tag

@@ -14,8 +14,7 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import mix_neighbours
 from gossamer.comm.pairs import average_pair
 from gossamer.comm.shown import PeerView
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.comm.traffic import CONTROL, PAYLOAD, Tag, Traffic
 from gossamer.errors import NonFiniteError, PayloadCorrupt
 from gossamer.runtime.context import WorkerContext
 from gossamer.training import layout

@@ -8,6 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
+from gossamer.comm.all_reduce.segments import (
+    SEGMENT_MESSAGES_MAX,
+    SEGMENT_VALUES_MIN,
+    SEGMENTS_MAX,
+    Pipeline,
+)
 from gossamer.comm.codec import codec_of
 from gossamer.comm.coding import Coding, Encoding
 from gossamer.comm.collectives import (
@@ -17,7 +23,6 @@ from gossamer.comm.collectives import (
 )
 from gossamer.comm.common import CommonVectors
 from gossamer.comm.context import Context, Outgoing, Round
-from gossamer.comm.segments import SEGMENT_MESSAGES_MAX, SEGMENT_VALUES_MIN, SEGMENTS_MAX, Pipeline
 from gossamer.errors import CollectiveFailed
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
@@ -274,7 +279,7 @@ def test_a_long_vector_is_averaged_with_few_payloads_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Bits and time are those of taking all means at the end."""
-    monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MAX", SEGMENT_VALUES_MIN)
+    monkeypatch.setattr("gossamer.comm.all_reduce.segments.SEGMENT_VALUES_MAX", SEGMENT_VALUES_MIN)
     values, sent, most = inputs(2, 32 * SEGMENT_VALUES_MIN), [], [0]
     send = SimMessages.send
 

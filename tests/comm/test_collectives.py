@@ -9,6 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
+from gossamer.comm.all_reduce.segments import (
+    EQUAL_WORK,
+    SEGMENT_MESSAGES_MAX,
+    SEGMENT_VALUES_MIN,
+    SEGMENTS_MAX,
+)
 from gossamer.comm.collectives import (
     all_reduce_mean,
     all_reduce_until_complete,
@@ -17,12 +23,6 @@ from gossamer.comm.collectives import (
 from gossamer.comm.context import Context, Round
 from gossamer.comm.mixing.matchings import partner_of, random_matching
 from gossamer.comm.pairs import average_pair
-from gossamer.comm.segments import (
-    EQUAL_WORK,
-    SEGMENT_MESSAGES_MAX,
-    SEGMENT_VALUES_MIN,
-    SEGMENTS_MAX,
-)
 from gossamer.errors import CollectiveFailed, DataRace
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang

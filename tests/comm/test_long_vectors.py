@@ -9,14 +9,13 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from gossamer.comm.all_reduce.segments import SEGMENT_VALUES_MIN, SEGMENTS_MAX
 from gossamer.comm.codec import codec_of
 from gossamer.comm.coding import Coding
 from gossamer.comm.collectives import all_reduce_mean
-from gossamer.comm.context import Context, Round
+from gossamer.comm.context import Context, Round, Rules
 from gossamer.comm.mixing.merge import mean_of
 from gossamer.comm.outer_step import outer_gradient, outer_step
-from gossamer.comm.rules import Rules
-from gossamer.comm.segments import SEGMENT_VALUES_MIN, SEGMENTS_MAX
 from gossamer.core.process.heartbeat import listening
 from gossamer.errors import CollectiveFailed, NonFiniteError, PayloadCorrupt
 from gossamer.outer.nesterov import nesterov_step_

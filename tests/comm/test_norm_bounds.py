@@ -14,8 +14,8 @@ from gossamer.comm.checks import clipped
 from gossamer.comm.collectives import all_reduce_until_complete, average_survivors
 from gossamer.comm.context import Context, Round, Tag
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
-from gossamer.comm.news import News, Row
 from gossamer.comm.pairs import average_pair
+from gossamer.comm.slow_links.news import News, Row
 from gossamer.errors import ConfigError
 from gossamer.methods import SGP, AnytimeSGD, DecoupledDiLoCo, DiLoCo, Method, Mu2SGD, Storm
 from gossamer.runtime.context import WorkerContext

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.comm import segments
+from gossamer.comm.all_reduce import segments
 from gossamer.comm.coding import Encoding
 from gossamer.comm.collectives import all_reduce_mean, average_survivors
 from gossamer.comm.context import Round

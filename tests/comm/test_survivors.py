@@ -9,8 +9,7 @@ from torch import Tensor
 
 from gossamer.comm.collectives import average_survivors, continue_with
 from gossamer.comm.context import Context, Round
-from gossamer.comm.tags import DECISION, Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, DECISION, Tag
 from gossamer.errors import LinkFailed
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.faults.settings import CrashAt, Faults

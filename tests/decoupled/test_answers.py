@@ -11,7 +11,7 @@ from gossamer.comm.checks import checksum
 from gossamer.comm.codec import decoded, encoded
 from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.comm.coding import Encoding
-from gossamer.comm.rules import Rules
+from gossamer.comm.context import Rules
 from gossamer.decoupled.merging.outer_step import FixedRule, Occasion, OuterState
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.updates.downlink import UpdateSender

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from gossamer.comm.codec import decoded, encoded
 from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.comm.mixing.merge import mean_of
-from gossamer.decoupled import mean
+from gossamer.decoupled import syncer
 from gossamer.decoupled.vectors.block_merge import merge_by_blocks
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.runtime.measure.settings import Measure
@@ -124,5 +124,5 @@ def test_a_run_differs_only_by_rounding_from_one_without_blocks(
 ) -> None:
     run = partial(trained, settings)
     by_blocks = run()
-    monkeypatch.setattr(mean, "has_blocks", lambda _: False)
+    monkeypatch.setattr(syncer, "has_blocks", lambda _: False)
     assert float((by_blocks - run()).abs().mean()) < 1e-4

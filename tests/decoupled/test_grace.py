@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gossamer.decoupled.letters import NOTHING, Letter, next_doublings
-from gossamer.decoupled.paper.requests import Requests
+from gossamer.decoupled.paper.quorum import Requests
 from gossamer.decoupled.reports import Reports
 
 STEP_S, TRAVEL_S, GRACE = 1.0, 0.3, 0.9

@@ -7,8 +7,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.decoupled.storage.log_index import LogEntry, LogIndex, Stamp
-from gossamer.decoupled.storage.update_log import LogMemory, UpdateLog, written_bytes_per_s
+from gossamer.decoupled.storage.update_log import (
+    LogEntry,
+    LogIndex,
+    LogMemory,
+    Stamp,
+    UpdateLog,
+    written_bytes_per_s,
+)
 
 MODEL_BYTES = 32 * 10**9
 DISK_BYTES_PER_S = 250e6

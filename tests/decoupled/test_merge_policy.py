@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from gossamer.comm.mixing.schedule import Schedule
+from gossamer.comm.mixing.fragments import Schedule
 from gossamer.decoupled.default.merge_policy import (
     Action,
     AnswersRead,

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from gossamer.comm.codec import codec_of
-from gossamer.comm.codec.partial import PartialCodec
-from gossamer.comm.rules import Rules
+from gossamer.comm.codec.partial.formats import PartialCodec
+from gossamer.comm.context import Rules
 from gossamer.decoupled.default.message_size import MessageSizes
 from gossamer.decoupled.merging.interval import merge_interval
 from gossamer.decoupled.messages import Pull

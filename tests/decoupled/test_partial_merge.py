@@ -7,10 +7,9 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.comm.checks import checksum_of_runs
-from gossamer.comm.codec import mask_search
-from gossamer.comm.codec.masks import EVERYTHING, Mask
-from gossamer.comm.codec.partial import PartialCodec, PartialFormat, with_masks
-from gossamer.comm.codec.tiles import tiles_of
+from gossamer.comm.codec.partial import mask_search
+from gossamer.comm.codec.partial.formats import PartialCodec, PartialFormat, tiles_of, with_masks
+from gossamer.comm.codec.partial.masks import EVERYTHING, Mask
 from gossamer.comm.mixing.fragments import Fragment, equal_fragments
 from gossamer.decoupled.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
 from gossamer.decoupled.merging.plan import MergeFacts, plan_merge
@@ -24,7 +23,7 @@ from gossamer.decoupled.vectors.partial_merge import (
     num_masked_values,
     tiles_in,
 )
-from gossamer.decoupled.vectors.tile_ranks import owners_of
+from gossamer.decoupled.vectors.tile_batches import owners_of
 from gossamer.errors import PayloadCorrupt
 from gossamer.training.layout import ParameterLayout, gather, views_of
 from gossamer.training.sharding import LocalShard, Placement, ShardGroup, gathered

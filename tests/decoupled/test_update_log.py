@@ -17,14 +17,13 @@ from gossamer.cluster.checkpoints.update_files import UpdateFiles
 from gossamer.comm.checks import checksum
 from gossamer.comm.codec.registry import codec_of
 from gossamer.comm.coding import Encoding
+from gossamer.comm.context import Rules
 from gossamer.comm.mixing.fragments import Fragment
-from gossamer.comm.rules import Rules
 from gossamer.comm.tasks import in_background
 from gossamer.core.files.run_files import UPDATE_LOG
 from gossamer.decoupled.letters import LOST
 from gossamer.decoupled.messages import Weights
-from gossamer.decoupled.storage.log_index import LogEntry, Stamp
-from gossamer.decoupled.storage.update_log import SNAPSHOT_EVERY
+from gossamer.decoupled.storage.update_log import SNAPSHOT_EVERY, LogEntry, Stamp
 from gossamer.decoupled.updates.recovery import CHECKSUMS, GlobalWeights
 from gossamer.runtime.transfer.fetch import Fetcher, serve_global
 from harnesses.simulated_workers import run_workers

@@ -11,8 +11,8 @@ from gossamer.comm.codec.blocks import BlockCodec, E3M0Codec, IntegerCodec
 from gossamer.comm.codec.floats import FloatCodec
 from gossamer.comm.codec.sparse import TopKCodec
 from gossamer.comm.codec.ternary import _FIRST_SENT_BIN, TernaryCodec
+from gossamer.comm.mixing.graphs import Matrix
 from gossamer.comm.mixing.matchings import Matching
-from gossamer.comm.mixing.matrices import Matrix
 from gossamer.sim.faults.chaos import Chaos
 
 _UNIT_ROUNDOFF = {torch.float32: 2.0**-24, torch.bfloat16: 2.0**-8, torch.float16: 2.0**-11}

@@ -9,8 +9,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing, Transfer
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.runtime.context import WorkerContext
 
 Damage = Callable[[Tensor], Tensor]

@@ -5,7 +5,7 @@ from typing import NamedTuple
 import pytest
 import torch
 
-from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord, Vectors
+from gossamer.decoupled.anchored_average import Anchored, MergeRecord, Vectors
 
 
 def learner(anchor, versions, buffer, *, progress=0.0, steps=0, stale_steps=0):

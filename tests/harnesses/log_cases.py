@@ -10,7 +10,7 @@ from unittest.mock import patch
 from torch import Tensor
 
 from gossamer.comm.mixing.fragments import Fragment
-from gossamer.decoupled.storage.log_index import LogEntry
+from gossamer.decoupled.storage.update_log import LogEntry
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import GlobalWeights, Reply
 from gossamer.errors import check

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.process.data.position import DataPlan
-from gossamer.decoupled.default.handover import Handover
+from gossamer.decoupled.default.takeover import Handover
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.decoupled.updates.downlink import KEPT_ERROR
 from gossamer.errors import RunFailed, check

@@ -11,8 +11,7 @@ from torch import Tensor
 from gossamer.decoupled.letters import Letter
 from gossamer.methods import AsyncDiLoCo, DiLoCo, Method
 from gossamer.methods.rivals.async_diloco import _Delta
-from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
-from gossamer.outer.nesterov import nesterov_step_
+from gossamer.outer.nesterov import delayed_nesterov_step_, nesterov_step_
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Outage

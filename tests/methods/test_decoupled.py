@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from gossamer.comm.mixing.schedule import Schedule
+from gossamer.comm.mixing.fragments import Schedule
 from gossamer.errors import ConfigError
 from gossamer.methods import DecoupledDiLoCo, DiLoCo, Method
 from gossamer.methods.decoupled_diloco import EMBEDDINGS

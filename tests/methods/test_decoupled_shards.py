@@ -10,8 +10,7 @@ from pydantic import PrivateAttr
 
 from gossamer.cluster.job import Job
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.mixing.fragments import Fragment
-from gossamer.comm.mixing.schedule import Schedule
+from gossamer.comm.mixing.fragments import Fragment, Schedule
 from gossamer.decoupled.letters import LetterContext
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods import DecoupledDiLoCo

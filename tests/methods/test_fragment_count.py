@@ -9,7 +9,7 @@ import pytest
 from gossamer import cli
 from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
-from gossamer.comm.mixing.schedule import Schedule
+from gossamer.comm.mixing.fragments import Schedule
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 
 STORED = Path(__file__).parents[1] / "releases/stored/6e1ad2e7/launch-decoupled-int8"

@@ -4,8 +4,8 @@ from itertools import accumulate, count
 
 import pytest
 
-from gossamer.comm.mixing.costs import FRAGMENT_S, MergeCost
 from gossamer.core.metrics import EFFECTIVE_STEPS
+from gossamer.decoupled.costs import FRAGMENT_S, MergeCost
 from gossamer.decoupled.merging.interval import merge_interval
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing

@@ -10,8 +10,8 @@ from torch import nn
 from gossamer.comm.context import Context, Round
 from gossamer.comm.mixing.topologies import parse_topology
 from gossamer.comm.neighbours import mix_accepted_
-from gossamer.comm.news import NOTHING, News, Row, steps_by_speed
 from gossamer.comm.shown import PeerView
+from gossamer.comm.slow_links.news import NOTHING, News, Row, steps_by_speed
 from gossamer.errors import ConfigError
 from gossamer.methods import DSGD, DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
 from gossamer.runtime.context import WorkerContext

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossamer.comm.mixing.consensus import fastest_gossip
+from gossamer.comm.mixing.spectra import fastest_gossip
 from gossamer.comm.mixing.topologies import TOPOLOGIES
 from gossamer.errors import ConfigError
 from gossamer.methods import DSGD, AcceleratedGASLoC, DiLoCo, FactoredGossip, LocalSGD, Method

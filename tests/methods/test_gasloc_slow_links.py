@@ -8,9 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from gossamer.comm.link_steps import steps_by_link
-from gossamer.comm.news import Row
-from gossamer.comm.slow_links import TimedSwap, link_seconds, slices_of
+from gossamer.comm.slow_links.news import Row
+from gossamer.comm.slow_links.stragglers import TimedSwap, link_seconds, slices_of, steps_by_link
 from gossamer.methods import GASLoC, Method
 from gossamer.methods.gasloc import GASLoCState
 from gossamer.runtime.measure.settings import Measure

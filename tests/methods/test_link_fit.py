@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.comm.slice_average import SliceAverage
+from gossamer.comm.slow_links.slice_average import SliceAverage
 from gossamer.core.metrics import EFFECTIVE_STEPS
 from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError
@@ -185,9 +185,9 @@ def test_programs_get_one_model_whatever_their_ranks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     method = preset("factored_gossip-auto", step_factor="off")
-    monkeypatch.setattr("gossamer.comm.link_probe._PROBE_SHARES", (0.01,))
-    monkeypatch.setattr("gossamer.comm.link_probe.is_too_slow", lambda *_: True)
-    monkeypatch.setattr("gossamer.comm.link_fit.fitting_share", lambda **_: 0.8)
+    monkeypatch.setattr("gossamer.comm.slow_links.link_fit._PROBE_SHARES", (0.01,))
+    monkeypatch.setattr("gossamer.comm.slow_links.link_fit.is_too_slow", lambda *_: True)
+    monkeypatch.setattr("gossamer.comm.slow_links.link_fit.fitting_share", lambda **_: 0.8)
     sharded = train_sites(tmp_path / "sharded", method, (2, 1)).weights
     assert torch.equal(sharded, train_sites(tmp_path / "whole", method, (1, 1)).weights)
     goals = [torch.randn(sharded.shape, generator=torch_stream(0, worker)) for worker in range(2)]

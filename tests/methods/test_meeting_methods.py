@@ -10,8 +10,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from gossamer.comm.context import Context, Round
-from gossamer.comm.meetings import Meetings
-from gossamer.comm.mixing.meetings import chi_of_meetings, meetings_of_round
+from gossamer.comm.meetings import Meetings, chi_of_meetings, meetings_of_round
 from gossamer.comm.mixing.topologies import parse_topology
 from gossamer.errors import ConfigError
 from gossamer.methods import ADPSGD, A2CiD2, Method

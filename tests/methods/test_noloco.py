@@ -9,8 +9,12 @@ import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from gossamer.comm.mixing.groups import group_of, pull_of_random_groups, random_groups
-from gossamer.comm.mixing.matchings import random_matching
+from gossamer.comm.mixing.matchings import (
+    group_of,
+    pull_of_random_groups,
+    random_groups,
+    random_matching,
+)
 from gossamer.errors import ConfigError
 from gossamer.methods import FactoredGossip, Method, NoLoCo
 from gossamer.runtime.measure.settings import Measure

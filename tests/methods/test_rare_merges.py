@@ -9,7 +9,7 @@ import torch
 
 import gossamer as gm
 from gossamer.decoupled.default.learner import DefaultLearner
-from gossamer.decoupled.default.link_estimates import observed_interval
+from gossamer.decoupled.default.message_size import observed_interval
 from gossamer.decoupled.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.outer.rule import OuterValues

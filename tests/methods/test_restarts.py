@@ -9,7 +9,7 @@ import torch
 
 import gossamer as gm
 from gossamer.comm import manifest
-from gossamer.comm.segments import TABLE
+from gossamer.comm.all_reduce.segments import TABLE
 from gossamer.comm.transfers import WEIGHTS_BYTES
 from gossamer.core.metrics import OVERWRITTEN_STEPS
 from gossamer.decoupled.storage.update_log import UpdateLog

@@ -184,7 +184,7 @@ def test_a_new_owner_leaves_out_the_error_of_other_weights(monkeypatch: pytest.M
     def send_earlier(ctx: Any, owner: int, message: UnsentError) -> None:
         send(ctx, owner, replace(message, step=message.step - 1))
 
-    monkeypatch.setattr("gossamer.decoupled.default.handover.send", send_earlier)
+    monkeypatch.setattr("gossamer.decoupled.default.takeover.send", send_earlier)
     error, gone = error_in_a_planned_move(monkeypatch)
     assert gone.dist(error) < 0.02 * error.norm()
 

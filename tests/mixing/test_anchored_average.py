@@ -10,7 +10,7 @@ import torch
 import gossamer as gm
 from gossamer.cluster.model.averaging import read_average
 from gossamer.cluster.model.results import write_final
-from gossamer.comm.mixing.anchored_average import final_model
+from gossamer.decoupled.anchored_average import final_model
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.runtime.ending.final_average import average_replicas
 from gossamer.sim.faults.settings import Faults, SlowPhase

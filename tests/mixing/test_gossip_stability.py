@@ -5,7 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from gossamer.comm.mixing.consensus import (
+from gossamer.comm.mixing.graphs import Matrix
+from gossamer.comm.mixing.spectra import (
     HeavyBallGossip,
     NesterovGossip,
     check_agreement,
@@ -13,7 +14,6 @@ from gossamer.comm.mixing.consensus import (
     fastest_gossip,
     stable_choice,
 )
-from gossamer.comm.mixing.matrices import Matrix
 from gossamer.comm.mixing.topologies import EdgeList, Topology, mixing_graph, parse_topology
 from gossamer.errors import ConfigError
 

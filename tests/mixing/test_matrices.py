@@ -5,12 +5,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.comm.mixing.matchings import Matching, random_matching
-from gossamer.comm.mixing.matrices import (
+from gossamer.comm.mixing.graphs import (
     Matrix,
     contraction,
     global_matrix,
 )
+from gossamer.comm.mixing.matchings import Matching, random_matching
 from gossamer.errors import ConfigError
 from harnesses.closed_forms import (
     expected_contraction_of_random_pairs,

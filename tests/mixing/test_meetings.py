@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from gossamer.comm.mixing.meetings import (
+from gossamer.comm.meetings import (
     check_topology_of_meetings,
     chi_of_meetings,
     meetings_of_round,

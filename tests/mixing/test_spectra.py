@@ -6,9 +6,8 @@ import math
 import numpy as np
 import pytest
 
-from gossamer.comm.mixing.graphs import Weights
+from gossamer.comm.mixing.graphs import Weights, contraction
 from gossamer.comm.mixing.matchings import Matching
-from gossamer.comm.mixing.matrices import contraction
 from gossamer.comm.mixing.spectra import (
     closed_contraction,
     closed_eigenvalues,

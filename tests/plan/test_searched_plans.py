@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.comm.mixing.costs import MergeCosts
+from gossamer.decoupled.costs import MergeCosts
 from gossamer.errors import ConfigError
 from gossamer.lab.plan import rank_costs
 from gossamer.lab.plan.decision import best_for

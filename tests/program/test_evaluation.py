@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.model.selection import Selection, select_models
-from gossamer.decoupled.merge_watch import Unmerged
+from gossamer.decoupled.work_account import Unmerged
 from gossamer.methods import Method
 from gossamer.program.engine.evaluation import sums_of
 from gossamer.report.exporting import export_selected

@@ -18,7 +18,7 @@ import gossamer as gm
 from gossamer.cluster.coordinator import server
 from gossamer.cluster.process.evaluation import Measurements
 from gossamer.cluster.progress_lines import showing_progress
-from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
+from gossamer.decoupled.anchored_average import Anchored, MergeRecord
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.early_stopping import PooledMonitor
 from gossamer.program.engine.queries import MergedModel

@@ -419,8 +419,8 @@ def test_partial_merges_are_resumed(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The losses compare only if the merges fall on the same steps, so they get their former costs.
-    monkeypatch.setattr("gossamer.comm.mixing.costs._RESIDENT_VALUES_MAX", 0)
-    monkeypatch.setattr("gossamer.comm.mixing.costs.SiteWork.costs", lambda _, on_cpu: on_cpu)
+    monkeypatch.setattr("gossamer.decoupled.costs._RESIDENT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.decoupled.costs.SiteWork.costs", lambda _, on_cpu: on_cpu)
     run = copy(release, "partial/train-partial", tmp_path)
     ended = json.loads((run / "summary.json").read_text())
     (run / "summary.json").unlink()

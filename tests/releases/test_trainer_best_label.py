@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from gossamer.errors import UnknownVersion
-from gossamer.stored.trainer_best import open_label
+from gossamer.stored.programs import open_label
 
 PATH = Path("best.safetensors")
 

@@ -17,7 +17,7 @@ from gossamer import cli
 from gossamer.cli.replay import _changed, _simulate
 from gossamer.cluster.job import Job
 from gossamer.cluster.record import tape
-from gossamer.comm.rules import Rules
+from gossamer.comm.context import Rules
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.lab.replay.conductor import Replay, ReplayedWorker
 from gossamer.lab.replay.faults import TapedRun
@@ -179,7 +179,7 @@ def test_a_replay_sends_the_same_slices_over_a_slow_link(run: Path) -> None:
 def test_a_replay_takes_the_means_of_segments_when_the_run_did(
     is_early: bool, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MIN", 4)
+    monkeypatch.setattr("gossamer.comm.all_reduce.segments.SEGMENT_VALUES_MIN", 4)
     job = job_of("diloco")
     with monkeypatch.context() as patch:
         patch.setattr(WorkerContext, "rules", Rules(takes_means_early=is_early))
@@ -192,7 +192,7 @@ def test_a_replay_sends_as_far_ahead_as_the_run_did(
     name: str, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Workers differ in it, and it changes within an average."""
-    monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MIN", 4)
+    monkeypatch.setattr("gossamer.comm.all_reduce.segments.SEGMENT_VALUES_MIN", 4)
     job = job_of(name)
     needs = itertools.cycle([0, 0, 0, 1 << 20, 0])
     with monkeypatch.context() as patch:

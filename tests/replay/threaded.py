@@ -96,7 +96,7 @@ async def without_call(ctx: WorkerContext, work: Callable[..., Any], *args: Any,
 
 def cut_into_segments(patch: pytest.MonkeyPatch) -> None:
     """Have averages of tiny models go in several segments, in a run and in its replay."""
-    patch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MIN", 20)
+    patch.setattr("gossamer.comm.all_reduce.segments.SEGMENT_VALUES_MIN", 20)
 
 
 def run_threaded(job: Job, folder: Path) -> Tensor:

@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from gossamer.comm.all_reduce.segments import num_segments
 from gossamer.comm.codec.logarithm import log_decoded, log_encoded
 from gossamer.comm.collectives import all_reduce_mean, average_survivors
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import PART_VALUES, Item, Writing, parts_of, round_as_sent_
-from gossamer.comm.segments import num_segments
 from gossamer.comm.state import shared_tensors
 from gossamer.errors import EncodingError
 from gossamer.methods import METHODS, DiLoCo, Method, build_method
@@ -78,7 +78,9 @@ def test_an_average_takes_little_memory_beside_the_vector(
     kind: str, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both workers together, in vectors; what is on its way is a segment or two of each."""
-    monkeypatch.setattr("gossamer.comm.segments.PAIR_VALUES_MIN", 1 << 15)  # as if it were long
+    monkeypatch.setattr(
+        "gossamer.comm.all_reduce.segments.PAIR_VALUES_MIN", 1 << 15
+    )  # as if it were long
     values = torch.randn(2, 1 << 18, generator=torch.Generator().manual_seed(0))
     before = values.clone()
 

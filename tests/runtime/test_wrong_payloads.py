@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import Flag
+from gossamer.comm.all_reduce.agreement import Flag
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import (
     all_reduce_mean,
@@ -18,10 +18,10 @@ from gossamer.comm.collectives import (
 )
 from gossamer.comm.context import Context, MethodState, Outgoing, Round, Tag
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
-from gossamer.comm.news import News, Row
 from gossamer.comm.pairs import average_pair
 from gossamer.comm.predictions import group_js_distance
 from gossamer.comm.push import push_shares
+from gossamer.comm.slow_links.news import News, Row
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CollectiveFailed, PayloadCorrupt
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, DiLoCo, Method

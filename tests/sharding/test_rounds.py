@@ -31,7 +31,7 @@ def test_a_round_takes_few_commands(
 ) -> None:
     # As many segments and blocks as in a large model, and they go from rank to rank.
     monkeypatch.setattr(DataPath, "_is_large", lambda _, header, *__: header.num_bytes > 4096)
-    monkeypatch.setattr("gossamer.comm.segments.PAIR_VALUES_MIN", 1024)
+    monkeypatch.setattr("gossamer.comm.all_reduce.segments.PAIR_VALUES_MIN", 1024)
     monkeypatch.setattr("gossamer.training.layout.SHARDED_BLOCK_VALUES", 1024)
     monkeypatch.setattr(SitePath, "bytes_before_go", lambda *_: 0)  # as on any short path
     sites = train_sites(tmp_path / "sites", method, (2, 2))

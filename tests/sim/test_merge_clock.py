@@ -9,8 +9,8 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.coordinator.monitoring.adviser import Adviser
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.comm.mixing.costs import COMPILED, FRAGMENT_S, SiteWork, partial_costs
 from gossamer.decoupled.codec_costs import costs_with
+from gossamer.decoupled.costs import COMPILED, FRAGMENT_S, SiteWork, partial_costs
 from gossamer.lab.plan.estimate import estimate
 from gossamer.lab.plan.model import planned_model
 from gossamer.lab.plan.question import build_question

@@ -16,8 +16,14 @@ from gossamer.methods import LocalSGD
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import prepare
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.convex import BLOCK_STEPS, Convex, HardConvex
-from gossamer.tasks.finite_sums import FiniteSum, LeastSquares, LogisticRegression
+from gossamer.tasks.convex import (
+    BLOCK_STEPS,
+    Convex,
+    FiniteSum,
+    HardConvex,
+    LeastSquares,
+    LogisticRegression,
+)
 from gossamer.training.settings import Training
 from gossamer.training.task import Counts, Prepares, Scores, Task
 

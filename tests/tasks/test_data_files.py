@@ -23,7 +23,7 @@ from gossamer.errors import ConfigError
 from gossamer.tasks.causal_lm import CausalLMSettings, CausalLMTask
 from gossamer.tasks.data import corpus, documents, tables
 from gossamer.tasks.data.corpus import TextFiles
-from gossamer.tasks.data.folders import select_files
+from gossamer.tasks.data.files import select_files
 from gossamer.tasks.data.token_files import COUNTS, open_tokens
 from gossamer.tasks.data.tokenizer import Tokenizer, shipped_tokenizer
 from gossamer.tasks.text import TextTask

@@ -11,7 +11,7 @@ import pytest
 import tokenizers
 from tokenizers import Regex, models, normalizers, pre_tokenizers, processors, trainers
 
-from gossamer.tasks.data import corpus, long_texts
+from gossamer.tasks.data import corpus, token_files
 from gossamer.tasks.data.corpus import TextFiles
 from gossamer.tasks.data.token_files import open_tokens, tokenize
 from gossamer.tasks.data.tokenizer import Tokenizer
@@ -86,7 +86,7 @@ def test_one_long_line_has_the_tokens_of_the_whole(
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(corpus, "_PIECE_BYTES", PIECE * 2)
     for name, value in {"_PIECE": PIECE, "_OVERLAP": 256, "_MARGIN": 64}.items():
-        monkeypatch.setattr(long_texts, name, value)
+        monkeypatch.setattr(token_files, name, value)
     monkeypatch.setattr("gossamer.tasks.data.token_files._BATCH_CHARACTERS", 3 * PIECE)
     reference = trained(kind)
     reference.save(str(tmp_path / "tokenizer.json"))

@@ -39,12 +39,12 @@ from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.comm.checks import checksum
-from gossamer.comm.codec.partial import PartialFormat
-from gossamer.comm.codec.tile_values import TileBatch
+from gossamer.comm.codec.partial.formats import PartialFormat
+from gossamer.comm.codec.partial.tile_values import TileBatch
 from gossamer.comm.context import Outgoing
 from gossamer.comm.mixing.fragments import equal_fragments
 from gossamer.comm.state import shared_tensors, tensors_by_name
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.core.seeding import torch_stream
 from gossamer.core.tensors.streams import on_stream
 from gossamer.decoupled.vectors import answers, partial_merge
@@ -67,8 +67,7 @@ from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.convex import HardConvex
-from gossamer.tasks.finite_sums import LogisticRegression
+from gossamer.tasks.convex import HardConvex, LogisticRegression
 from gossamer.tasks.images import ImageTask
 from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP

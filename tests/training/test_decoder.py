@@ -11,8 +11,7 @@ import torch
 from torch import nn
 
 import gossamer as gm
-from gossamer.comm.mixing.fragments import fragments_of
-from gossamer.comm.mixing.subsets import select_subset
+from gossamer.comm.mixing.fragments import fragments_of, select_subset
 from gossamer.errors import ConfigError
 from gossamer.methods import PAPER_SUBSET, build_method
 from gossamer.training.layout import ParameterLayout, Slot

@@ -15,7 +15,7 @@ from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map
 
-from gossamer.comm.codec.partial import PartialFormat, tensor_of_masks
+from gossamer.comm.codec.partial.formats import PartialFormat, tensor_of_masks
 from gossamer.comm.mixing.fragments import Fragment, count_for_size, equal_fragments
 from gossamer.core.tensors import streams
 from gossamer.decoupled.vectors import answers, partial_merge

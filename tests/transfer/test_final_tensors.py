@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.core.files.run_files import EMA_STEPS
+from gossamer.decoupled.anchored_average import Anchored, MergeRecord
 from gossamer.runtime.ending import final_tensors
 from gossamer.runtime.ending.best_model import (
     BestHistory,

@@ -222,8 +222,8 @@ def _replay(
     """Repeat the run, and return its summary."""
     import torch
 
-    from gossamer.comm.mixing.anchored_average import final_model
     from gossamer.comm.mixing.data_weights import shares_among
+    from gossamer.decoupled.anchored_average import final_model
     from gossamer.deployment import job_of
     from gossamer.lab.experiments.single import device_note
     from gossamer.lab.replay.conductor import Replay

@@ -158,14 +158,15 @@ def _is_heading(line: str) -> bool:
 def _facts(chosen: Any, rule: Any, workers: int, alpha: float) -> dict[str, Any]:
     """Return the mixing figures of a graph by name."""
 
-    from gossamer.comm.mixing.consensus import (
+    from gossamer.comm.mixing.spectra import (
         Gossip,
         HeavyBallGossip,
         NesterovGossip,
         consensus_rate,
+        expected_laplacian,
         fastest_gossip,
+        mixing_figures,
     )
-    from gossamer.comm.mixing.spectra import expected_laplacian, mixing_figures
     from gossamer.methods import GASLoC
 
     def rate(gossip: Gossip) -> float:

@@ -12,9 +12,9 @@ from torch import Tensor
 
 from gossamer.cluster.model.results import write_final
 from gossamer.cluster.settings import USER_TASK
-from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.core.files.run_files import FINAL
 from gossamer.core.introspection import implements
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.methods.base import Method, training_of
 from gossamer.runtime.measure.data_balance import DatasetSize
 from gossamer.runtime.membership.protocol import OwnData, View

@@ -29,7 +29,7 @@ from gossamer.errors import (
     Undelivered,
 )
 from gossamer.notices import notify
-from gossamer.stored.endings import current_outcome
+from gossamer.stored.runs import current_outcome
 
 OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
 LAUNCHED_VARIABLE = "GOSSAMER_LAUNCH_OUTCOME"  # the same under `gossamer launch`

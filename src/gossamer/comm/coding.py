@@ -7,7 +7,7 @@ Averages that all members adopt (`comm.collectives`) use what a payload decodes 
 too, so that all hold the same bits. Mixes of which each worker keeps its own result (pairs,
 neighbours, meetings) move by differences of decoded values: what one end of an edge adds the other
 takes away, so the sum stays what it was, and what a codec cannot hold stays with its worker.
-Parameters are encoded as differences to a common point (`comm.points`).
+Parameters are encoded as differences to a common point (`comm.common`).
 
 Error feedback is on by default only with `topk`, which would otherwise never send small values. The
 other codecs lose little, and a residual takes another vector of memory.
@@ -89,7 +89,7 @@ class Encoding:
             parameters. None without a codec.
         keeps_error: a learner leaves the rounding error of an answer in its weights.
         keeps_error_down: a syncer adds the rounding error of an update to its next outer step.
-        has_partial_merges: slow links get the payloads of `gossamer.comm.codec.partial`.
+        has_partial_merges: slow links get the payloads of `gossamer.comm.codec.partial.formats`.
     """
 
     codec: str = PLAIN

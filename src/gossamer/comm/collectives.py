@@ -4,7 +4,7 @@ Two averages over a group, which give the same bits when nothing fails:
 
 - `all_reduce_mean` is all or nothing: a broken link is noticed when the attempt ends, by a vote,
   and then nobody uses the result. That is what an all-reduce library gives. The votes are digests
-  of what each is about to adopt (`comm.agreement`), so that nobody adopts anything else.
+  of what each is about to adopt (`comm.all_reduce.agreement`), so that nobody adopts anything else.
 - `average_survivors` leaves out those whose links failed, who keep their own values: the matrix
   stays symmetric and doubly stochastic, and the mean is conserved.
 
@@ -12,7 +12,7 @@ Both split the values into one chunk per worker, which its owner gathers, averag
 2 (M-1)/M of the values sent per worker, as a ring would, in two latencies instead of 2 (M-1).
 Long vectors go in segments, one behind the other: while a segment is averaged and handed back, the
 next ones are on their way, so that the links never rest and little memory is needed. Two workers
-usually need one latency (`comm.segments`).
+usually need one latency (`comm.all_reduce.segments`).
 
 `all_gather_until_agreed` hands every worker's payload to all, with the vote of the all-reduce.
 
@@ -34,7 +34,7 @@ from itertools import compress
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import (
+from gossamer.comm.all_reduce.agreement import (
     Disputes,
     Flag,
     Vote,
@@ -44,16 +44,20 @@ from gossamer.comm.agreement import (
     digest_of,
     wait_for_change,
 )
-from gossamer.comm.attempts import OnePhaseAttempt, TwoPhaseAttempt
+from gossamer.comm.all_reduce.attempts import (
+    Missed,
+    OnePhaseAttempt,
+    TwoPhaseAttempt,
+    receive_all,
+    receive_contributions,
+)
+from gossamer.comm.all_reduce.segments import Flight, Pipeline, average_chunk, send_contributions
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Coding, EncodedVector, joined
 from gossamer.comm.context import Context, Read, Round, Transfer
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
-from gossamer.comm.receiving import Missed, receive_all, receive_contributions
-from gossamer.comm.segments import Flight, Pipeline, average_chunk, send_contributions
 from gossamer.comm.shown import check_finite
-from gossamer.comm.tags import GROUP, Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.comm.traffic import CONTROL, GROUP, PAYLOAD, Tag, Traffic
 from gossamer.errors import (
     CollectiveFailed,
     CommError,

@@ -23,9 +23,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.ledger import own_bytes
-from gossamer.comm.rules import Rules
-from gossamer.comm.tags import Members, Tag
-from gossamer.comm.traffic import PAYLOAD, Traffic
+from gossamer.comm.traffic import PAYLOAD, Members, Tag, Traffic
 from gossamer.errors import CollectiveFailed, CommError, RunFailed, WorkerFaulty
 from gossamer.training.replica import TrainReport
 
@@ -35,7 +33,34 @@ if TYPE_CHECKING:
     from gossamer.comm.transfers import Transfers
     from gossamer.training.replica import Replica
 
+
 Read = Callable[[Tensor], Tensor]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rules:
+    """A method's facts about its runtime and hardware. The defaults are the simulator's.
+
+    Args:
+        answers_between_steps: the paper's learner answers a pull only after its step. An answer
+            during the step needs a copy of the parameters after each step, which is too slow for a
+            large model, and for a user's model whose values have to be fetched.
+        works_beside_steps: such a learner checks, encodes and decodes fragments during its steps.
+        takes_means_early: an all-reduce adopts its first segments while it sends later ones, which
+            saves memory and changes no result. If false, only with long, encoded vectors.
+        trains_on_cpu: merges compete with the steps for cores, and so are rarer.
+        ranks: the processes of this site, which share the work of a merge.
+        size_scale: the size of the model that a simulation is timed as, over the trained one's.
+        plain_bf16: that model's weights have no fp32 copy on the GPU, so merges copy more.
+    """
+
+    answers_between_steps: bool = False
+    works_beside_steps: bool = False
+    takes_means_early: bool = False
+    trains_on_cpu: bool = False
+    ranks: int = 1
+    size_scale: float = 1.0
+    plain_bf16: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +89,7 @@ class MethodState:
     Args:
         residuals: what this worker's encoded payloads have lost so far, by vector, where there is
             error feedback (see `comm.coding`). The worker's own: a joiner's start at zero.
-        codec_origin: the point to which gossip encodes differences; see `comm.points`.
+        codec_origin: the point to which gossip encodes differences; see `comm.common`.
 
     Attributes:
         equals_parameters: names of the tensors that hold the replica's parameters at every

@@ -3,8 +3,7 @@
 from torch import Tensor
 
 from gossamer.comm.context import Context
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import PAYLOAD, Traffic
+from gossamer.comm.traffic import PAYLOAD, Tag, Traffic
 from gossamer.errors import CommError, LinkFailed
 
 RESENDS_MAX = 20  # of one payload

@@ -1,7 +1,7 @@
 """The manifest of a state transfer: the tensors that a joiner gets, their formats and messages.
 
 Values that differ between workers are sent with fewer bits. Values that all workers hold alike are
-sent as they are, unless the method rounds them on all workers afterwards (`comm.rounding`).
+sent as they are, unless the method rounds them on all workers afterwards (`comm.outer_step`).
 
 The ranks of a site encode and decode their own ranges. A payload has the same bytes with any number
 of ranks.

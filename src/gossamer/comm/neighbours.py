@@ -11,12 +11,11 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from gossamer.comm import buffer_marks
+from gossamer.comm import buffers
 from gossamer.comm.context import Context, Read, Round, Transfer
 from gossamer.comm.mixing.data_weights import hastings_row
 from gossamer.comm.shown import PeerView
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.comm.traffic import CONTROL, PAYLOAD, Tag, Traffic
 from gossamer.core.tensors.values import as_one_call
 from gossamer.errors import CommError
 from gossamer.training.layout import blocks_of, gather, scatter, temporary
@@ -182,7 +181,7 @@ async def mix_buffers(
     replica = ctx.replica
     if ctx.data_weights is not None:
         neighbours = hastings_row(ctx.data_weights, ctx.worker, neighbours)
-    if buffer_marks.compares_buffers(replica):
+    if buffers.compares_buffers(replica):
         await _mix_differing_buffers(ctx, round_, dict(neighbours), step)
         return
     if replica.buffers.numel():
@@ -207,13 +206,13 @@ async def _mix_differing_buffers(
     def view(kind: str, values: Tensor) -> PeerView:
         return PeerView(ctx, kind, values, traffic=CONTROL, is_bounded=kind == "buffers")
 
-    marks = await ctx.compute(buffer_marks.marks_of, replica)
-    tag = round_.tag(buffer_marks.KIND, step=step)
+    marks = await ctx.compute(buffers.marks_of, replica)
+    tag = round_.tag(buffers.KIND, step=step)
     received = await exchange(ctx, tag, view(tag.kind, marks), list(weights))
     swaps = []
     async with ctx.task_group() as tasks:
         for peer, peer_marks in received.items():
-            selection = buffer_marks.differing(replica, (marks + peer_marks) / 2, 2)
+            selection = buffers.differing(replica, (marks + peer_marks) / 2, 2)
             vectors = {"buffers": replica.buffers, "counters": replica.counters}
             for (kind, vector), slices in zip(vectors.items(), selection, strict=True):
                 if slices:

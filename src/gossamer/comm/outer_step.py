@@ -1,20 +1,56 @@
-"""The outer gradient (pseudo-gradient), its all-reduce, and the outer step."""
+"""The outer gradient (pseudo-gradient), its all-reduce, and the outer step.
+
+All workers of DiLoCo hold the same bits of the anchor and its outer momentum. With a codec a donor
+sends them rounded, which halves the state transfer. The joiner sets a flag in its first vote; on
+that flag all workers round their own in the same way, once, before the outer step, and so hold the
+same bits again. A run without a joiner never rounds. The anchor changes by at most 2^-16 of its
+size.
+"""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import Flag
+from gossamer.comm.all_reduce.agreement import Flag
 from gossamer.comm.collectives import all_reduce_until_complete
-from gossamer.comm.context import Context, Round
-from gossamer.comm.manifest import round_as_sent_
-from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState
+from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.manifest import Writing, round_as_sent_
 from gossamer.comm.shown import non_finite
 from gossamer.core.tensors.values import is_finite
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.layout import blocks_of
 from gossamer.training.sharding import elementwise
+
+ROUNDED_ANCHOR: dict[str, Writing] = {
+    "parameters": "fp24",
+    "state.momentum": "bf16",
+    "moments.*.exp_avg": "zero",
+}
+"""The formats in which a joiner receives an `AnchorState`, for `Method.rounded_for_joiners`.
+
+With a byte for Adam's second moment these are six bytes a parameter. The first moment is of the
+donor's last ten batches, and the joiner soon has its own.
+"""
+
+
+@dataclass(kw_only=True)
+class AnchorState(MethodState):
+    """A state that is equal on all workers, and that a joiner may receive rounded.
+
+    Args:
+        anchor: the last agreed parameters [P].
+        momentum: the outer momentum [P].
+        is_rounded: both are a donor's with fewer bits, and the others have yet to round theirs.
+    """
+
+    anchor: Tensor
+    momentum: Tensor
+    is_rounded: bool = False
+
+    def note_rounded(self) -> None:
+        self.is_rounded = True
 
 
 async def outer_gradient(ctx: Context, start: Tensor, *, just_trained: bool = False) -> Tensor:

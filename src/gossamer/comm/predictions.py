@@ -14,16 +14,15 @@ from torch import Tensor
 from gossamer.comm.checks import check_alike
 from gossamer.comm.collectives import average_survivors
 from gossamer.comm.context import Context, Round
-from gossamer.comm.divergence import js_distance
-from gossamer.comm.sampled_divergence import (
+from gossamer.comm.divergence import (
     SAMPLE_WIDTH,
     distance_of_halves,
     half_divergences,
+    js_distance,
     sample_classes,
 )
 from gossamer.comm.shown import non_finite
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.errors import CommError, PayloadCorrupt
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.forward_passes import POSITIONS_MAX

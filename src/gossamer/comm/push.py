@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
+from gossamer.comm.all_reduce.attempts import LAST_LOOK
 from gossamer.comm.context import Context, Round
-from gossamer.comm.receiving import LAST_LOOK
 from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
 

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossamer.comm.all_reduce.segments import EQUAL_WORK, note_clipped
 from gossamer.comm.checks import clipped, has_equals
 from gossamer.comm.codec.chunks import CHUNK_VALUES, ChunkFormat
 from gossamer.comm.collectives import all_gather_until_agreed
 from gossamer.comm.context import Context, Round
-from gossamer.comm.segments import EQUAL_WORK, note_clipped
 from gossamer.comm.shown import encoding_errors
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.training.sharding import gathered

@@ -10,14 +10,14 @@ Both rules use what lies beside those:
 
 - `messages`: all that learners and syncers send; `letters`: how the runtimes carry it.
 - `rule`: the settings of both sides; `token_budget`: runs that end by a count of tokens.
-- `learner`: a learner's state; `routes`: its syncers; `work_account`: what became of its steps,
-  with the warnings of `merge_watch`.
-- `syncer`: a syncer's state and weights; `reports`: what it knows of its learners; `mean`: the
-  average of dense answers; `restoring`, `lending`: its way to lost weights, and a learner's part.
-- `shards`: several syncers that divide the fragments or the learners.
+- `learner`: a learner's state; `work_account`: what became of its steps; `anchored_average`: the
+  model that several learners' states make.
+- `syncer`: a syncer's state, weights and mean of dense answers; `reports`: what it knows of its
+  learners; `restoring`: its way to lost weights.
+- `shards`: several syncers that divide the fragments or the learners, and a learner's routes.
 - `updates/`: how the global weights reach a process, also one that has missed merges.
 - `storage/`: what a process keeps for that.
-- `vectors/`: a merge's passes over long vectors; `codec_costs`: their simulated time.
+- `vectors/`: a merge's passes over long vectors; `costs`, `codec_costs`: their simulated time.
 
 A syncer's peer id follows those of the planned workers. No worker waits for a syncer at a boundary.
 It restarts from its newest checkpoint, and takes the merges since then back from the learners.

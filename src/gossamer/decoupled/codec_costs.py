@@ -1,10 +1,10 @@
-"""The choice among the costs in `gossamer.comm.mixing.costs`, by a run's codec and size."""
+"""The choice among the costs in `gossamer.decoupled.costs`, by a run's codec and size."""
 
 from gossamer.comm.codec import PLAIN
 from gossamer.comm.codec.kernels import LARGE_VALUES
-from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.codec.partial.formats import PartialFormat
 from gossamer.comm.codec.payloads import has_kernels
-from gossamer.comm.mixing.costs import (
+from gossamer.decoupled.costs import (
     COMPILED,
     MASK_PRODUCTS,
     NOT_COMPILED,

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.codec.partial.formats import PartialFormat
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import LetterContext

@@ -26,12 +26,10 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, Outgoing
-from gossamer.comm.mixing.costs import MergeWork
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import PAYLOAD, Traffic
-from gossamer.decoupled.storage.log_index import UNKNOWN_VERSION
+from gossamer.comm.traffic import PAYLOAD, Tag, Traffic
+from gossamer.decoupled.costs import MergeWork
 from gossamer.decoupled.storage.pending_weights import PendingWeights
-from gossamer.decoupled.storage.update_log import UpdateLog
+from gossamer.decoupled.storage.update_log import UNKNOWN_VERSION, UpdateLog
 from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.training.turn import Turn
 

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Self
 from torch import Tensor
 
 from gossamer.comm.codec import PLAIN, encoded
-from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.codec.partial.formats import PartialFormat
 from gossamer.comm.coding import Coding
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.decoupled.letters import LOST, NOTHING, Letter, LetterContext, Mail

@@ -3,15 +3,18 @@
 The learners have the global weights. One on the syncer's own machine sends them over no link, and
 with them its newest logged updates, which learners that are away or behind will ask for. If another
 learner has later merges, only those cross a link.
+
+`Restorer` is the syncer's side, and `Lender` a learner's.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
-from gossamer.comm.codec.partial import DENSE
-from gossamer.comm.mixing.costs import MergeWork
+from gossamer.comm.codec.partial.formats import DENSE
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.transfers import announced
+from gossamer.decoupled.costs import MergeWork
+from gossamer.decoupled.learner import LearnerState, accept
 from gossamer.decoupled.letters import LOST, LetterContext
 from gossamer.decoupled.messages import (
     Answer,
@@ -20,10 +23,12 @@ from gossamer.decoupled.messages import (
     RestoredWeights,
     RestoreRequest,
     read,
+    send,
 )
 from gossamer.decoupled.reports import Reports, warn_of_restoring
 from gossamer.decoupled.syncer import GlobalModel
 from gossamer.decoupled.token_budget import Tally
+from gossamer.decoupled.updates.fragment_record import FragmentRecord
 from gossamer.decoupled.updates.recovery import CATCHING_UP, GlobalWeights
 
 
@@ -115,3 +120,45 @@ class Restorer:
             return None
         await self.model.put_restored(part, received)
         return received
+
+
+@dataclass
+class Lender:
+    """Sends syncers a learner's copy of the global weights, and its logged updates."""
+
+    ctx: LetterContext
+    state: LearnerState
+    fragments: Sequence[Fragment]
+    records: Sequence[FragmentRecord]
+    weights: GlobalWeights
+    _postponed: dict[int, RestoreRequest] = field(default_factory=dict, init=False)  # by syncer
+
+    async def serve(self, syncer: int) -> None:
+        """Answer a syncer's requests that have arrived."""
+        ctx = self.ctx
+        state = self.state
+        wanted = read(ctx, LogRequest, syncer)
+        if wanted and accept(ctx, state, wanted):
+            p = wanted.fragment
+            payload, entries = await ctx.compute(self.weights.newest_logged, self.fragments[p])
+            logged = LoggedUpdates(step=wanted.step, part=p, payload=payload, entries=entries)
+            send(ctx, syncer, logged)
+        postponed = self._postponed.pop(syncer, None)
+        request = read(ctx, RestoreRequest, syncer) or postponed
+        if request and accept(ctx, state, request):
+            p = request.fragment
+            if self.records[p].update:  # the anchor is ahead of its version until the next turn
+                self._postponed[syncer] = request
+                return
+            version = int(state.versions[p])
+            total = state.trained
+            payload, replay = await ctx.compute(self.weights.reply, self.fragments[p], request.held)
+            restored = RestoredWeights(
+                step=request.step,
+                part=p,
+                payload=payload,
+                version=version,
+                total_tokens=total,
+                replay=replay,
+            )
+            send(ctx, syncer, restored)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from gossamer.comm.mixing.schedule import Schedule
+from gossamer.comm.mixing.fragments import Schedule
 from gossamer.decoupled.merging.outer_step import FixedRule, IntervalRule, OuterRule
 from gossamer.outer.rule import OuterValues
 

@@ -19,6 +19,8 @@ merge stays.
 
 A syncer that has lost a fragment or its latest merges, and gets no copy from another, takes the
 values that a learner has last received (`restore`).
+
+A learner's `Routes` name the syncers with which it exchanges each fragment, under either division.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -41,6 +43,7 @@ from gossamer.decoupled.messages import (
     CopyRequest,
     MergedGradient,
     RelayedAnswer,
+    Report,
     RestoredWeights,
     decode,
     read,
@@ -487,3 +490,51 @@ class ByLearner(ByFragment):
         state.merged_tokens[p] = torch.tensor(copy.merged_tokens, device="cpu")
         self._checksums.pop(p, None)
         await self._broadcast(part, copy.step)
+
+
+class Routes:
+    """A learner's view of which syncer is in charge of which fragment."""
+
+    def __init__(self, ctx: LetterContext, rule: MergeRule, fragments: Sequence[Fragment]) -> None:
+        self._ctx = ctx
+        self._rule = rule
+        self._fragments = fragments
+        self._owners = owners_of(ctx, rule)
+
+    def syncers_of(self, p: int) -> tuple[int, ...]:
+        """Return the syncers that can merge a fragment."""
+        if self._rule.beside:
+            return self._ctx.syncers
+        return (self._owners[p % len(self._owners)],)
+
+    def senders(self) -> list[int]:
+        """Return the syncer that sends each fragment's updates."""
+        if self._rule.beside:
+            return [in_charge(self._ctx, self._ctx.worker)] * len(self._fragments)
+        return [self.syncers_of(part.index)[0] for part in self._fragments]
+
+    def is_from_non_owner(self, syncer: int, p: int) -> bool:
+        """Return whether a message is about a fragment that has moved, or is about to."""
+        return self._rule.moves_fragments and syncer not in self.syncers_of(p)
+
+    def follow_owners(self) -> dict[int, tuple[int, ...]]:
+        """Turn to the syncers that have taken fragments over; return the former, by fragment."""
+        owners = owners_of(self._ctx, self._rule)
+        if owners == self._owners:
+            return {}
+        before = {part.index: self.syncers_of(part.index) for part in self._fragments}
+        self._owners = owners
+        return {p: former for p, former in before.items() if former != self.syncers_of(p)}
+
+    def send_report(self, report: Report) -> None:
+        """Send a progress report to all syncers."""
+        for syncer in self._ctx.syncers:
+            send(self._ctx, syncer, report)
+
+    def send_answer(self, syncer: int, answer: Answer) -> None:
+        """Send an answer to the syncer that has pulled, through this site's own if it has one."""
+        home = in_charge(self._ctx, self._ctx.worker) if self._rule.beside else syncer
+        if home == syncer:
+            send(self._ctx, home, replace(answer, part=self._rule.answer_part(answer.part)))
+        else:
+            send(self._ctx, home, AnswerToRelay(**vars(answer), puller=syncer))

@@ -6,8 +6,8 @@ from typing import Any
 
 from gossamer.errors import ConfigError
 from gossamer.methods import AUTO_PRESETS, PRESETS, RECOMMENDED, find_method
+from gossamer.methods.auto_outer import without_replaced_outer
 from gossamer.recipe.loading import split_method
-from gossamer.recipe.outer_settings import without_replaced_outer
 from gossamer.recipe.overrides import apply_overrides, parse_value
 
 

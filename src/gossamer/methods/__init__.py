@@ -1,14 +1,16 @@
 """The methods, by the names that recipes use, and the papers' named variants.
 
 Each method is one module with a subclass of `base.Method`; `diloco` is the one to read first, and
-`rivals` has the baselines. A method may import `comm`, `mixing`, `outer`, the interfaces of
-`training`, `settings` and `errors`; never a runtime, a clock or unseeded random numbers. Only
-`base` imports `codec`: a method declares in `sends` which payloads may be encoded.
+`rivals/` has the baselines. `auto_outer` and `fitted_gossip` have settings that several share.
+
+A method may import `comm`, `decoupled`, `outer`, the interfaces of `training`, `core.settings` and
+`errors`; never a runtime, a clock or unseeded random numbers. Only `base` imports `comm.codec`: a
+method declares in `sends` which payloads may be encoded.
 """
 
 from typing import Any
 
-from gossamer.comm.mixing.subsets import PAPER_SUBSET
+from gossamer.comm.mixing.fragments import PAPER_SUBSET
 from gossamer.core.class_loading import load_class
 from gossamer.errors import ConfigError, nearest
 from gossamer.methods.auto_outer import replaced_by

@@ -3,6 +3,8 @@
 A run resolves it once, before its first round, into a method with two fixed values. Only those are
 stored and compared. Where a run has values already, in a checkpoint or at its coordinator, "auto"
 stands for them, so that more rounds, other workers or a later rule change nothing.
+
+Where a user changes a preset or a recipe, `replaced_by` says whether "auto" or given values apply.
 """
 
 from collections.abc import Mapping
@@ -12,6 +14,7 @@ from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, mod
 
 from gossamer.core.settings import Scope
 from gossamer.methods.base import SHARED, Method, outer_learning_rate, outer_momentum
+from gossamer.notices import notify_once
 from gossamer.outer.rule import OuterValues, outer_rule, outer_values_in
 
 _FAR = 2.5  # factor between effective rates from which a run is told of the rule's values
@@ -137,3 +140,23 @@ def outer_note(
         f"{method.name}: the outer steps may be too {'long' if ratio > 1 else 'short'} for {size}; "
         f'outer = "auto" would choose {rule}'
     )
+
+
+def without_replaced_outer(table: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe's [method] without the outer settings that `given` ones replace."""
+    names = OuterValues._fields
+    replaced, parts = replaced_by(given, table), []
+    if values := [name for name in names if name in replaced]:
+        parts.append(f'outer = "auto" replaces the recipe\'s {" and ".join(values)}')
+    if "outer" in replaced:
+        written = " and ".join(name for name in names if name in given)
+        parts.append(f'outer = "auto" is replaced by the given {written}')
+        parts += [f"{name} has the method's default" for name in names if name not in given]
+    if "merge_every" in replaced:
+        parts.append('with the given settings, merges come once in a round (merge_every = "round")')
+        is_decoupled = "codec_down" in table
+        if is_decoupled and "outer_momentum" in given:
+            parts.append("merge_momentum would change only the momentum")
+    if parts:
+        notify_once("auto_outer", "; ".join(parts), severity="info")
+    return {name: value for name, value in table.items() if name not in replaced}

@@ -10,15 +10,15 @@ from typing import Annotated, Any, ClassVar, Self
 from pydantic import ConfigDict, Field, model_validator
 
 from gossamer.comm.codec import PLAIN, check_codec, codec_of, is_lossy, is_sparse
-from gossamer.comm.codec.partial import has_partial_form
+from gossamer.comm.codec.partial.formats import has_partial_form
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import Writing
-from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.mixing.graphs import MixingGraph, Weights
 from gossamer.comm.mixing.topologies import Topology, mixing_graph
 from gossamer.core.settings import Scope, Settings
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.notices import notify_once
@@ -245,7 +245,7 @@ class Method(Settings):
 
     @property
     def gossips_points(self) -> bool:
-        """Return whether parameters are mixed with a few peers; see `gossamer.comm.points`."""
+        """Return whether parameters are mixed with a few peers; see `gossamer.comm.common`."""
         return self.sends is not None and self.sends.points
 
     def codec_risk(self) -> str | None:

@@ -94,33 +94,31 @@ import torch
 from pydantic import Field, model_validator
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.comm.mixing.fragments import (
     PAPER_FRAGMENTS,
     Fragment,
+    Schedule,
     Scheme,
     count_for_size,
     equal_fragments,
     fragments_of,
     most_fragments,
 )
-from gossamer.comm.mixing.schedule import Schedule
 from gossamer.core.settings import Scope
+from gossamer.decoupled.anchored_average import Anchored, MergeRecord
 from gossamer.decoupled.default.learner import DefaultLearner
 from gossamer.decoupled.default.syncer import DefaultSyncer
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.letters import LOST, LetterContext, with_letters
-from gossamer.decoupled.mean import Averaging
 from gossamer.decoupled.merging.interval import MERGES_PER_RUN
 from gossamer.decoupled.merging.outer_step import FixedRule, IntervalRule, OuterRule
-from gossamer.decoupled.paper.background import BackgroundLearner
-from gossamer.decoupled.paper.learner import PaperLearner
+from gossamer.decoupled.paper.learner import BackgroundLearner, PaperLearner
 from gossamer.decoupled.paper.quorum import SAFETY
 from gossamer.decoupled.paper.syncer import PaperSyncer
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.shards import LEARNERS_MAX
 from gossamer.decoupled.storage.share import SyncerShare
-from gossamer.decoupled.syncer import SyncerState
+from gossamer.decoupled.syncer import Averaging, SyncerState
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of

@@ -21,7 +21,7 @@ Symbols     paper    here                  unit / shape     default  where the d
 
 Departures  None in the update. A broken all-reduce is repeated whole. With a codec a joiner gets
             theta and v in fewer bits, and all workers then round theirs alike, once: theta changes
-            by at most 2^-16 of its size (`gossamer.comm.rounding`). With `train.data_weights` the
+            by at most 2^-16 of its size (`gossamer.comm.outer_step`). With `train.data_weights` the
             mean is weighted by the shares of the workers' data.
 
 Reduces to  local_sgd      when lr = 1 and mu = 0
@@ -46,8 +46,13 @@ import torch
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.manifest import Writing
-from gossamer.comm.outer_step import average_outer_gradient, outer_gradient, outer_step
-from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState
+from gossamer.comm.outer_step import (
+    ROUNDED_ANCHOR,
+    AnchorState,
+    average_outer_gradient,
+    outer_gradient,
+    outer_step,
+)
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.training.layout import copy_of, new_like

@@ -38,7 +38,7 @@ Departures  Matchings of Mix1 and Mix2 are independent by default, as the paper'
             lazy Mix1, as NoLoCo's; the paper has none. With `train.data_weights` each mix is
             weighted by the shares of its workers' data, and conserves the weighted mean.
             The preset has `merge_every` = "auto": on slow links, averages of slices replace both
-            mixes (`comm.link_fit`).
+            mixes (`comm.slow_links.link_fit`).
 
 Reduces to  diloco     when mix2 = "global", whatever Mix1 is
             local_sgd  when mix1 = mix2 = "global", lr = 1 and mu = 0
@@ -48,7 +48,7 @@ Cost        sent per worker and round, in P values: Mix1 global 2 (M-1)/M overla
             overlapped; Mix2 the same, blocking, times the subset's share; mix_momentum doubles
             Mix1; a trigger adds at most 32 KiB per peer of the group
             extra memory: 2 P (z, v), P for x while training, and P for a partner's vector in Mix2
-            (Delta lies where the gradient was); with a codec P more (`gossamer.comm.points`)
+            (Delta lies where the gradient was); with a codec P more (`gossamer.comm.common`)
 
 Fails       a failed pair keeps its own values; a global mix averages the survivors and those whose
             links failed keep their own (both matrices stay doubly stochastic, so the mean is
@@ -67,17 +67,17 @@ from torch import Tensor
 
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import average_survivors
+from gossamer.comm.common import average_points
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.mixing.data_weights import shares_among
+from gossamer.comm.mixing.fragments import select_subset
 from gossamer.comm.mixing.matchings import partner_of, random_matching
-from gossamer.comm.mixing.slice_sizes import all_reduce_vectors
-from gossamer.comm.mixing.subsets import select_subset
 from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.pairs import average_, average_pair, partners_values
-from gossamer.comm.points import average_points
 from gossamer.comm.predictions import group_js_distance
 from gossamer.comm.reuse import reusing_memory
-from gossamer.comm.slice_average import SliceState
+from gossamer.comm.slow_links.slice_average import SliceState
+from gossamer.comm.slow_links.slice_sizes import all_reduce_vectors
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.methods.fitted_gossip import FittedGossip
 from gossamer.training.layout import ParameterLayout, copy_of, gather, new_like, scatter

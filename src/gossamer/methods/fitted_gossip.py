@@ -6,16 +6,16 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field
 
 from gossamer.comm.context import Context
-from gossamer.comm.link_fit import LinkFit
-from gossamer.comm.mixing.slice_sizes import Exchanges
-from gossamer.comm.slice_average import SliceState
+from gossamer.comm.slow_links.link_fit import LinkFit
+from gossamer.comm.slow_links.slice_average import SliceState
+from gossamer.comm.slow_links.slice_sizes import Exchanges
 from gossamer.core.settings import Scope
 from gossamer.decoupled.merging.outer_step import IntervalRule
 from gossamer.methods.auto_outer import OuterMethod
 
 
 class FittedGossip(OuterMethod):
-    """A method whose exchanges can give way to those of `gossamer.comm.link_fit`."""
+    """A method whose exchanges can give way to those of `gossamer.comm.slow_links.link_fit`."""
 
     since_later: ClassVar[tuple[str, ...]] = (*OuterMethod.since_later, "merge_every")
 

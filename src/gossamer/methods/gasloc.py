@@ -33,14 +33,15 @@ Departures  On graphs whose workers have different numbers of neighbours, which 
             data's share divided by H_i (`comm.mixing.data_weights`).
 
             "by_link" is the paper's rule for a slow link, fewer steps behind it, with measured
-            times (`comm.link_steps`). The straggler's peers still wait for their exchange with it.
-            "by_time" is not in the paper, and spares them that: such an edge is left out of
-            D_i, and exchanges as much of x as it can during training (`comm.slow_links`):
-            x_i <- x_i + w (x_j - x_i) on that slice, after the outer step, with the old x. In a
-            random ring the straggler's two peers average with each other in its place.
+            times (`comm.slow_links.stragglers`). The straggler's peers still wait for their
+            exchange with it. "by_time" is not in the paper, and spares them that: such an edge is
+            left out of D_i, and exchanges as much of x as it can during training
+            (`comm.slow_links.stragglers`): x_i <- x_i + w (x_j - x_i) on that slice, after the
+            outer step, with the old x. In a random ring the straggler's two peers average with each
+            other in its place.
 
             The preset has `merge_every` = "auto": on slow links, an all-reduce of slices
-            replaces the gossip (`comm.link_fit`).
+            replaces the gossip (`comm.slow_links.link_fit`).
 
 Reduces to  diloco          complete graph
             local_sgd       complete graph, lr = 1, mu = 0
@@ -50,7 +51,7 @@ Reduces to  diloco          complete graph
 Cost        sent per worker and round: P values to each neighbour, blocking; 32 M bytes of news
             ("by_time": 56 bytes more; over a slow link P / 8 to P values for all peers together)
             extra memory: 2 P (x, v), and a payload for each neighbour; with a codec the own
-            payload, and P more (`gossamer.comm.points`)
+            payload, and P more (`gossamer.comm.common`)
 
 Fails       a failed edge leaves its weight with both ends' own y, so the mean over all is kept, and
             nothing is retried. A slow peer is waited for. A group of workers that is cut off
@@ -68,16 +69,15 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.link_steps import mix_and_time_link, steps_by_link
-from gossamer.comm.mixing.consensus import (
+from gossamer.comm.mixing.data_weights import GossipRow, change_weights, weighted_row
+from gossamer.comm.mixing.graphs import MixingGraph
+from gossamer.comm.mixing.spectra import (
     NesterovGossip,
     check_agreement,
     consensus_rate,
     counts_to_check,
     stable_choice,
 )
-from gossamer.comm.mixing.data_weights import GossipRow, change_weights, weighted_row
-from gossamer.comm.mixing.graphs import MixingGraph
 from gossamer.comm.mixing.topologies import (
     EdgeList,
     RandomRing,
@@ -85,10 +85,10 @@ from gossamer.comm.mixing.topologies import (
     topology_field,
 )
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
-from gossamer.comm.news import News, steps_by_speed
 from gossamer.comm.reuse import reusing_memory
-from gossamer.comm.slice_average import SliceState
-from gossamer.comm.slow_links import TimedMix
+from gossamer.comm.slow_links.news import News, steps_by_speed
+from gossamer.comm.slow_links.slice_average import SliceState
+from gossamer.comm.slow_links.stragglers import TimedMix, mix_and_time_link, steps_by_link
 from gossamer.comm.state import beside_parameters
 from gossamer.methods.base import (
     Sends,
@@ -114,7 +114,7 @@ class GASLoCState(SliceState):
     """The worker's own outer momentum [P], and its news of all workers' speeds.
 
     Args:
-        news: see `gossamer.comm.news.News`.
+        news: see `gossamer.comm.slow_links.news.News`.
         next_slice: where its next slice for a slow link begins, as a fraction of P.
     """
 

@@ -47,8 +47,8 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.mixing.consensus import HeavyBallGossip, check_agreement, fastest_gossip
 from gossamer.comm.mixing.graphs import MixingGraph, Weights
+from gossamer.comm.mixing.spectra import HeavyBallGossip, check_agreement, fastest_gossip
 from gossamer.comm.mixing.topologies import TopologySetting, mixing_graph, topology_field
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.methods.base import Method, Sends, allow_unstable, graph_of, state_of

@@ -50,8 +50,7 @@ from torch import Tensor
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
-from gossamer.comm.mixing.schedule import Schedule
+from gossamer.comm.mixing.fragments import Fragment, Schedule, Scheme, fragments_of, most_fragments
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of

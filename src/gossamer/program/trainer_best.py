@@ -29,7 +29,7 @@ from gossamer.notices import notify
 from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.site.site_run import SiteRun
 from gossamer.runtime.ending.best_model import BestHistory, SavedBest
-from gossamer.stored.trainer_best import LABEL_VERSION, open_label
+from gossamer.stored.programs import LABEL_VERSION, open_label
 from gossamer.training.layout import plain_name
 from gossamer.training.model.saved_tensors import exported_tensors
 from gossamer.training.tensor_kinds import gradient_views

@@ -25,11 +25,10 @@ from gossamer.core.tracking import TrackerName
 from gossamer.core.units import WITH_UNITS, units_needed
 from gossamer.errors import ConfigError, nearest
 from gossamer.methods import METHODS, PRESETS, Method, find_method
-from gossamer.methods.auto_outer import resolve_outer
+from gossamer.methods.auto_outer import resolve_outer, without_replaced_outer
 from gossamer.methods.base import training_of
 from gossamer.notices import notify_once
 from gossamer.outer.rule import outer_values_in
-from gossamer.recipe.outer_settings import without_replaced_outer
 from gossamer.recipe.overrides import apply_overrides, parse_value, split_outside_brackets
 from gossamer.runtime.measure.settings import Measure
 from gossamer.runtime.membership.settings import Interval

@@ -39,7 +39,6 @@ from gossamer.cluster.model.selection import (
 )
 from gossamer.cluster.model.writing import by_folder, save_model
 from gossamer.cluster.record.folder_settings import settings_in
-from gossamer.comm.mixing.anchored_average import RECORD
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.comm.mixing.merge import mean_of
 from gossamer.comm.state import below
@@ -60,6 +59,7 @@ from gossamer.core.files.run_files import (
 )
 from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.core.introspection import implements
+from gossamer.decoupled.anchored_average import RECORD
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
@@ -70,8 +70,8 @@ from gossamer.stored.programs import FOLDERS
 from gossamer.stored.simulations import open_for_export
 from gossamer.tasks.data.tokenizer import FILE as TOKENIZER
 from gossamer.tasks.data.tokenizer import Tokenizer
+from gossamer.tasks.models.decoders import GENERATION, add_stop_tokens
 from gossamer.tasks.models.portable import make_portable
-from gossamer.tasks.models.stop_tokens import GENERATION, add_stop_tokens
 from gossamer.tasks.site_data import build_task
 from gossamer.training.engine import Engine
 from gossamer.training.model.norm_statistics import NO_DATA, NUM_BATCHES, STALE

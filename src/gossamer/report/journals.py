@@ -12,7 +12,7 @@ from gossamer.events import ENDINGS, INCIDENTS
 from gossamer.report.long_journals import JournalReader
 from gossamer.report.run_folder import read_json_object
 from gossamer.report.timeline import Timeline, set_clocks
-from gossamer.stored.journals import completed_journal
+from gossamer.stored.runs import completed_journal
 
 _Fed = tuple[float, int | None, Event]  # the coordinator's time, the peer id, the event
 

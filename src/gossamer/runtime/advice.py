@@ -8,14 +8,14 @@ says so. Gossamer's own methods get no advice.
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from gossamer.comm.common import ORIGIN
 from gossamer.comm.context import Outgoing
-from gossamer.comm.points import ORIGIN
-from gossamer.comm.tags import STATE_KINDS
+from gossamer.comm.traffic import STATE_KINDS
 from gossamer.errors import CommError, OutOfSync, PayloadCorrupt, PeerLost, TimedOut
 from gossamer.methods.base import Method
 from gossamer.notices import Notify
 
-_SENT_EXACTLY = (*STATE_KINDS, ORIGIN, "mix1")  # by Gossamer itself; see `comm.points`
+_SENT_EXACTLY = (*STATE_KINDS, ORIGIN, "mix1")  # by Gossamer itself; see `comm.common`
 
 AGREED_PARTNERS = (
     "`ctx.rng` differs between workers; choose partners with `gm.random_partner` or "

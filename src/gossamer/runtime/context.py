@@ -26,21 +26,19 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import digest_of
+from gossamer.comm.all_reduce.agreement import digest_of
 from gossamer.comm.checks import ShapeCheck, checksum
 from gossamer.comm.codec import PLAIN
 from gossamer.comm.coding import Encoding
-from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Transfer
+from gossamer.comm.common import prepare_differences
+from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Rules, Transfer
 from gossamer.comm.ledger import Ledger
-from gossamer.comm.mixing.costs import MergeWork
-from gossamer.comm.points import prepare_differences
-from gossamer.comm.rules import Rules
 from gossamer.comm.state import beside_parameters, keep_private
-from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.core.seeding import torch_stream
 from gossamer.core.tensors.values import is_finite
+from gossamer.decoupled.costs import MergeWork
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.decoupled.storage.pending_weights import PendingWeights
 from gossamer.decoupled.storage.update_log import UpdateLog

@@ -13,7 +13,7 @@ from typing import Any, Protocol, runtime_checkable
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.runtime.messaging.mailbox import Average
 from gossamer.runtime.messaging.transport import Transport

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Protocol
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.errors import CommError, Interrupted, NonFiniteError, NoState, OutOfSync
 from gossamer.events import Rejoining
 from gossamer.runtime.membership.eviction import check_sound

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Any, Literal
 
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.comm.transfers import WEIGHTS_WAIT_S, Transfers
 from gossamer.core.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
 from gossamer.runtime.membership.exchanges import FAILED_EXCHANGES, RETRIES

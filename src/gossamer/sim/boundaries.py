@@ -15,9 +15,9 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing.anchored_average import Vectors, final_model
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.comm.state import state_scalars, state_tensors, with_tensors
+from gossamer.decoupled.anchored_average import Vectors, final_model
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.measure.consensus import l2_consensus
 from gossamer.runtime.measure.replicas import average, measure_replicas

@@ -48,7 +48,7 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.core.files.checkpoint_folders import (
     STATE,
     appear,

@@ -2,16 +2,16 @@
 
 from functools import partial
 
-from gossamer.comm.mixing.costs import MergeWork, SiteWork, syncer_threads
 from gossamer.core.process.cores import THREADS_MAX
 from gossamer.decoupled.codec_costs import costs_with
+from gossamer.decoupled.costs import MergeWork, SiteWork, syncer_threads
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.disk_clock import READ_BYTES
 from gossamer.sim.run_state import RunState
 
 
 class MergeClock:
-    """Lets the time of `comm.mixing.costs` pass, for the model that the run is timed as."""
+    """Lets the time of `decoupled.costs` pass, for the model that the run is timed as."""
 
     def __init__(self, run: RunState, peer_id: int) -> None:
         self._run = run

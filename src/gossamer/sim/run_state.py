@@ -11,13 +11,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.comm.all_reduce.segments import TABLE
 from gossamer.comm.context import MethodState, Outgoing
 from gossamer.comm.ledger import Ledger
-from gossamer.comm.mixing.anchored_average import Anchored
-from gossamer.comm.segments import TABLE
 from gossamer.comm.state import progress_of, put_back, tensors_by_name
 from gossamer.core.checks import WORKERS_MAX, check_limit, prefixed
 from gossamer.core.seeding import derive_seed
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.decoupled.letters import NOTHING
 from gossamer.decoupled.messages import Metadata, Remainder
 from gossamer.methods.base import Method

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Literal
 from torch import Tensor
 
 from gossamer.comm.ledger import Ledger
-from gossamer.comm.mixing.anchored_average import final_model
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.core.introspection import implements
 from gossamer.core.metrics import frame, rounds_of
 from gossamer.core.process.gc_tuning import light_collector
 from gossamer.core.seeding import derive_seed
+from gossamer.decoupled.anchored_average import final_model
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.events import Start
 from gossamer.methods.auto_outer import outer_note, resolve_outer

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from hashlib import blake2b
 
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 
 _LINES_KEPT = 40
 

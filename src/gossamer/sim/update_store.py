@@ -5,8 +5,7 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from gossamer.decoupled.storage.log_index import LogEntry
-from gossamer.decoupled.storage.update_log import LogMemory
+from gossamer.decoupled.storage.update_log import LogEntry, LogMemory
 from gossamer.sim.disk_clock import LOG_BYTES, DiskClock
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.slice_average import global_weights_of
+from gossamer.comm.slow_links.slice_average import global_weights_of
 from gossamer.comm.state import check_state, settle
 from gossamer.core.seeding import derive_seed
 from gossamer.decoupled.learner import LearnerState

@@ -7,8 +7,8 @@ round or with a crash, after which a new process may replace it.
 import asyncio
 from typing import Any
 
-from gossamer.comm.mixing.anchored_average import ANCHOR, RECORD, Anchored, MergeRecord
 from gossamer.comm.state import below, put_back
+from gossamer.decoupled.anchored_average import ANCHOR, RECORD, Anchored, MergeRecord
 from gossamer.errors import (
     Deadlock,
     Interrupted,

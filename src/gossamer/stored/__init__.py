@@ -1,12 +1,10 @@
 """The only package that knows earlier releases: it returns what they stored in today's form.
 
-- `runs`: a run folder's recipe and the digests of its data; `journals`, `endings`: its records.
+- `runs`: a run folder's recipe, journals, endings, hosts and tapes.
 - `checkpoints`: a checkpoint's document; `states`: a method's state; `simulations`: a simulator's.
-- `programs`, `schedules`: a program's place in its data, and its schedulers' calls.
-- `trainer_best`: the label of a Trainer's best weights.
-- `stores`: a coordinator's store; `tapes`: the release that replays one.
-- `hosts`: the folder of a run over SSH; `results`: the keys of reproduced results.
-- `settings`: the settings within all of these.
+- `programs`: a program's place in its data, its schedulers' calls, and a Trainer's best weights.
+- `stores`: a coordinator's store.
+- `settings`: the settings within all of these, and in the keys of reproduced results.
 
 These are functions on plain documents and tensors, so that each layer can call them. They convert
 in memory, and leave today's form as it is. Writers write one version. A new layout needs a new

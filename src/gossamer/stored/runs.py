@@ -1,8 +1,17 @@
-"""A run folder's `config.toml` and `data.json`."""
+"""The files of a run's folder, other than checkpoints and a coordinator's store.
+
+- `config.toml` and `data.json`: its recipe, and the digests of its data.
+- Summaries, and journals, which are completed from those. Until 0.3.0 a journal had no "end" and
+  syncers kept none. In 0.1.0 workers kept none either.
+- Endings, which releases up to 0.9.0 told apart by their messages.
+- `hosts.json` and the keys of a run over SSH.
+- Event tapes, which name the release that has written them only since 0.12.0.
+"""
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from gossamer.notices import notify_once
@@ -28,6 +37,27 @@ _NOT_PLAYED: dict[str, tuple[str, str, str]] = {
     "pace": ("timing", "step_time", "1ns"),
 }
 _RATES = ("bandwidth", "upload", "download")
+_TOTALS = ("samples", "time_s", "train_time_s", "failed_transfers", "bytes_by_kind", "records")
+_LABELS = {
+    "stopped the run restarts, for a rollback": "stopped:restart",
+    "finished the run restarts, for a rollback": "finished:restart",
+    "refused the run has finished, with another program": "refused:changed",
+    "spoilt the model was not delivered": "undelivered",
+    "spoilt training has finished, but the model has not reached": "undelivered",
+}
+# A key that each release has added to a tape's line about a part; the newest first.
+_NEW_KEYS = {
+    "0.11.0": "eases_catch_up",
+    "0.10.0": "logs_updates",
+    "0.9.0": "estimates_whole_batch",
+    "0.8.0": "awaits_busy_links",
+    "0.7.0": "drops_stale_steps",
+    "0.6.0": "trains_in_turns",
+    "0.5.0": "works_beside_steps",
+    "0.4.0": "bounds_predictions",
+    "0.3.0": "estimates_tokens",
+}
+_FIRST = "0.2.0"
 
 
 def open_run(text: str, tables: Mapping[str, Any]) -> dict[str, Any]:
@@ -100,3 +130,84 @@ def _with_units(value: Any, keys: tuple[str, ...] = _RATES) -> Any:
 
 def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and math.isfinite(value)
+
+
+def open_verdict(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a summary's verdict. The first ones had no range for the time of one site alone."""
+    ends = {key: saved.get(key) or saved["alone_s"] for key in ("alone_least_s", "alone_most_s")}
+    return {**saved, **ends}
+
+
+def summary_generation(summary: Mapping[str, Any], of_checkpoints: Iterable[int]) -> int | None:
+    """Return a summary's generation. The first ones had none, but that of the last checkpoint."""
+    generation: int | None = summary.get("generation", max(of_checkpoints, default=None))
+    return generation
+
+
+def completed_journal(
+    events: list[dict[str, Any]], summary: Mapping[str, Any]
+) -> list[dict[str, Any]]:
+    """Return a process's events, with those that only its summary tells of."""
+    role = next((role for role in ("worker", "syncer") if role in summary), None)
+    if role is None or any(event["kind"] == "end" for event in events):
+        return events
+    done = summary.get("rounds_completed", 0)
+    end = {"kind": "end", "round": done, "failure": summary.get("failure")}
+    if starts := [event for event in events if event["kind"] == "start"]:
+        last = next((e["round"] for e in reversed(events) if e["kind"] == "round"), done)
+        if starts[-1].get("run_id") != summary.get("run_id") or last != done:
+            return events  # the summary is that of an earlier end
+        times = {key: events[-1][key] for key in ("time_s", "clock_s") if key in events[-1]}
+        return [*events, {"time_s": 0.0} | end | times]
+    about = {key: summary.get(key) for key in (role, "run_id", "method", "workers", "seed")}
+    events = [{"kind": "start", "time_s": 0.0, "world": "cluster", "settings": {}, **about}]
+    end["totals"] = {"bytes_by_kind": {}} | {key: summary[key] for key in _TOTALS if key in summary}
+    end["time_s"] = summary.get("time_s", 0.0)
+    if summary.get("rates"):
+        events.append({"kind": "rates", **summary["rates"]})
+    if role == "worker":
+        figures = {key: summary.get(key) for key in ("train_loss", "utilization")}
+        figures["bytes_sent_total"] = summary.get("bytes_sent", 0)
+        events.append(end | figures | {"kind": "round"})
+    return [*events, end]
+
+
+def current_outcome(line: str) -> str:
+    """Return a line of an outcome file with today's label."""
+    for beginning, label in _LABELS.items():
+        if line.startswith(beginning):
+            return f"{label} {line.partition(' ')[2]}"
+    return line
+
+
+def current_early_end(saved: dict[str, Any]) -> dict[str, Any]:
+    """Return a stored early end, which has no reason today if nobody has asked for it."""
+    if saved["reason"] == "the loops of all sites have ended":
+        return {**saved, "reason": ""}
+    return saved
+
+
+def open_record(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of any version of hosts.json as those of the present one."""
+    if fields["version"] == 1:
+        fields = fields | {
+            "version": 2,
+            "workers": max(fields["indices"]) + 1,
+            "was_stopped": fields["is_fetched"],  # that release always took the current code
+            "has_model_here": fields["is_fetched"],
+        }
+    if fields["version"] in (2, 3, 4):  # later ones add fields that have defaults
+        fields = fields | {"version": 5}
+    return fields
+
+
+def keys_in_run_folder(folder: Path) -> list[Path]:
+    """Return the private keys that lie beside a hosts.json of version 4 or earlier."""
+    patterns = ("certs", "coordinator.json", "site-[0-9]*.json")
+    return [path for pattern in patterns for path in folder.glob(pattern)]
+
+
+def release_of_tape(process: Mapping[str, Any], part: Mapping[str, Any]) -> str:
+    """Return the release that has written these lines about a process and one of its parts."""
+    by_keys = next((release for release, key in _NEW_KEYS.items() if key in part), _FIRST)
+    return str(process.get("release", by_keys))

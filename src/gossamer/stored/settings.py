@@ -1,4 +1,7 @@
-"""Stored settings, without those that only chose the rules of an earlier release."""
+"""Stored settings, without those that only chose the rules of an earlier release.
+
+The keys of the results of `gossamer reproduce` are digests of settings, and keep some of these.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -19,6 +22,10 @@ _GASLOC_VARIANTS = {"form", "local_steps"}
 
 _PLAIN_RATE = re.compile(r"network\.(bandwidth|upload|download)\s*=\s*[\d.e+_]+")
 _NEXT_PAIR = re.compile(r",(?=\s*\w+\s*=[^}]*(?:\{|$))")  # a comma outside a table's braces
+_GOSSIP = (
+    "a2cid2", "ad_psgd", "dadam", "dsgd", "factored_gossip", "gasloc", "gasloc_accelerated",
+    "local_dadam", "noloco", "sgp", "slowmo",
+)  # fmt: skip
 
 
 def open_configuration(configuration: Any) -> Any:
@@ -95,3 +102,17 @@ def is_causal_lm(task: Mapping[str, Any]) -> bool:
 def _open_task(task: Mapping[str, Any]) -> dict[str, Any]:
     removed = _OF_CAUSAL_LM if is_causal_lm(task) or task.get("name") == "causal_lm" else ()
     return {key: value for key, value in task.items() if key not in removed}
+
+
+def method_in_key(method: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a method's settings with the constants that the keys of stored results include."""
+    name, marks = method["name"], dict[str, Any]()
+    mixes_weights = method.get("mix1") != "none" and method.get("base") != "local"
+    codec = method.get("codec") if name in _GOSSIP and mixes_weights else "none"
+    if (method["codec_down"] if name == "decoupled_diloco" else codec) not in ("none", "fp32"):
+        marks["codec_differences"] = True
+    if has_default_rule(method) and method["fragments"] is None:
+        marks["former_fragments"] = 0
+    if (name, method.get("local_steps")) == ("gasloc", "by_time"):
+        marks["overlaps_slow_links"] = True
+    return {**method, **marks}

@@ -2,8 +2,8 @@
 
 `registry` finds a kind's settings class by name. That class (see `settings`) builds the task and
 lists the files whose contents all processes of a cluster run must share. The tasks are in `text`,
-`causal_lm`, `images`, `convex`, `finite_sums` and `toy`, their networks in `models`, and their data
-readers in `data`.
+`causal_lm`, `images`, `convex` and `toy`, their networks in `models/`, and their data readers in
+`data/`. With `site_data` each site reads data of its own.
 
 May import `training` and the layers below it.
 """

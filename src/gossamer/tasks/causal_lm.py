@@ -16,21 +16,19 @@ from gossamer.core.checks import prefixed
 from gossamer.core.files.text_files import find_file
 from gossamer.errors import ConfigError, close_name, nearest
 from gossamer.notices import notify
-from gossamer.tasks.data.answers import ExampleEncoder
-from gossamer.tasks.data.chat import ChatTemplate, template_files
+from gossamer.tasks.data.chat import ChatTemplate, ExampleEncoder, template_files
 from gossamer.tasks.data.corpus import Corpus, HubTexts, TextFiles
-from gossamer.tasks.data.documents import Conversation
-from gossamer.tasks.data.folders import (
+from gossamer.tasks.data.documents import Conversation, RowReader
+from gossamer.tasks.data.files import (
+    PACKED,
+    SUFFIXES,
     DataFiles,
     find_glob,
     is_glob,
     select_files,
 )
-from gossamer.tasks.data.formats import SUFFIXES
 from gossamer.tasks.data.packing import IGNORED, Examples
-from gossamer.tasks.data.rows import RowReader
 from gossamer.tasks.data.sequences import SequenceTask
-from gossamer.tasks.data.streams import PACKED
 from gossamer.tasks.data.token_files import (
     describe_tokens,
     notes_on,

@@ -7,8 +7,7 @@ import torch
 from pydantic import Field
 
 from gossamer.core.checks import prefixed
-from gossamer.tasks.convex import HardConvex
-from gossamer.tasks.finite_sums import LeastSquares, LogisticRegression
+from gossamer.tasks.convex import HardConvex, LeastSquares, LogisticRegression
 from gossamer.tasks.settings import TaskSettings
 from gossamer.training.settings import Training, refuse_sequence_length
 from gossamer.training.task import Task

@@ -12,9 +12,8 @@ from gossamer.core.files.text_files import decode
 from gossamer.errors import ConfigError, nearest
 from gossamer.notices import notify
 from gossamer.tasks.data.documents import DEFAULT_COLUMN
-from gossamer.tasks.data.formats import Format, format_of
+from gossamer.tasks.data.files import Format, format_of, open_text, with_newlines
 from gossamer.tasks.data.sequences import SequenceTask
-from gossamer.tasks.data.streams import open_text, with_newlines
 from gossamer.tasks.models.llama import SHAPES, Llama, LlamaShape
 from gossamer.training.generate import Writer
 

@@ -67,7 +67,7 @@ class Replica:
             simulation, whose workers share one module.
         schedule: state of the user's own schedulers, as JSON; empty where the recipe has one.
         buffer_sizes: values of each buffer in `buffers`, and in `counters`; None: they are not
-            compared (`gossamer.comm.buffer_marks`).
+            compared (`gossamer.comm.buffers`).
         frozen: slices of `parameters` that were frozen after the run began, as of the last step.
             In turns it stays the same object for as long as they do.
         kept: tensors of a user's model that are in none of the vectors and have changed, by name;

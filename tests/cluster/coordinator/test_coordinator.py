@@ -23,7 +23,7 @@ from gossamer.cluster.net import certs
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
-from gossamer.comm.segments import EQUAL_WORK
+from gossamer.comm.all_reduce.segments import EQUAL_WORK
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync, RunFailed
 from gossamer.methods import GASLoC
 from gossamer.runtime.membership.persistence import begun

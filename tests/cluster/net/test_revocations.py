@@ -19,7 +19,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.errors import ConfigError, LinkFailed, OutOfSync
 from harnesses.coordinators import ManualClock, Worker, running
 from harnesses.polling import until

@@ -4,7 +4,7 @@ import pytest
 
 from gossamer.cluster.process.locality import is_unlimited, link_share
 from gossamer.comm.context import Outgoing
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.decoupled.letters import NOTHING
 from gossamer.runtime.membership.protocol import Peer, View
 

@@ -25,7 +25,7 @@ from gossamer.cluster.relay.protocol import (
     Server,
     TunnelSettings,
 )
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from harnesses.relays import Sites, relayed_sites
 
 

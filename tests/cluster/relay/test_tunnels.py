@@ -18,8 +18,7 @@ from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import Tasks
 from gossamer.cluster.relay.protocol import Server, ServerAway, TunnelSettings
 from gossamer.cluster.transport.endpoint import GrpcTransport
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.errors import LinkFailed
 from harnesses.notices import Notices
 from harnesses.ports import reserve_port

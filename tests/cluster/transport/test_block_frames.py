@@ -17,8 +17,7 @@ from gossamer.cluster.transport import blocks
 from gossamer.cluster.transport.arrivals import Arrivals, Destination, Progress
 from gossamer.cluster.transport.blocks import BlockHeader, DataPort, Grant, Manifest
 from gossamer.cluster.transport.wire import Header, Reason, Refused
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import PAYLOAD
+from gossamer.comm.traffic import PAYLOAD, Tag
 
 TOKEN = b"t" * 16
 HEADER = Header("run", 0, 1, Tag("mix", 0), torch.float32, (10,), PAYLOAD, bytes(16), bytes(16))

@@ -18,7 +18,7 @@ from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.transport.copier import LONG_PAYLOAD, Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.errors import CommError, LinkFailed
 from harnesses.joining import coordinator
 from harnesses.polling import until

@@ -28,8 +28,7 @@ from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.pool import Lane, Piece, Push
 from gossamer.cluster.transport.pusher import Cut
 from gossamer.cluster.transport.wire import DTYPES, Reason, are_finite
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.errors import ConfigError, LinkFailed, PayloadCorrupt, PayloadNotFinite
 from harnesses.conformance.harness import numbers, same_bits
 from harnesses.conformance.loopback import CuttableLink

@@ -15,8 +15,7 @@ from gossamer.cluster.transport import pool, pusher
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.growth import FACTOR, ConnectionSearch, PathState
 from gossamer.cluster.transport.limits import Limits
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from harnesses.conformance.harness import numbers, same_bits
 from harnesses.conformance.loopback import CuttableLink
 from harnesses.polling import until

@@ -23,7 +23,7 @@ from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pusher import Pusher
 from gossamer.cluster.transport.site_path import SitePath
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.errors import CommError, ConfigError, LinkFailed, PayloadNotFinite, RunFailed
 from gossamer.training.sharding import (
     Placement,

@@ -18,7 +18,7 @@ from gossamer.cluster.net.socket_info import can_read_sockets
 from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.errors import LinkFailed
 from harnesses.conformance.harness import numbers, same_bits
 from harnesses.conformance.loopback import CuttableLink

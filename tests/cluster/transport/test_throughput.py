@@ -12,8 +12,7 @@ from gossamer.cluster.transport import chunked
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
 from gossamer.cluster.transport.wire import EAGER_BYTES, chunk_of
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.core.throughput import Throughput
 from harnesses.transports import connected
 

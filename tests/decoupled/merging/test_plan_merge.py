@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import gossamer as gm
-from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.codec.partial.formats import PartialFormat
 from gossamer.decoupled.merging.outer_step import Coefficients, IntervalRule, MergeKind, Occasion
 from gossamer.decoupled.merging.plan import MergeFacts, MergePlan, plan_merge
 from gossamer.decoupled.merging.rounding import Rounding

@@ -24,8 +24,7 @@ from gossamer.cluster.net.certs import Credentials, worker_name
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import Transfer
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD
+from gossamer.comm.traffic import CONTROL, PAYLOAD, Tag
 from gossamer.errors import CommError
 from gossamer.testing.namespaces import enter_namespace
 from harnesses.conformance.harness import left_over

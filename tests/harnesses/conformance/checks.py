@@ -15,8 +15,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Transfer
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.errors import LinkFailed, OutOfSync, PayloadCorrupt, TimedOut
 from harnesses.conformance.faults import FAULT_CHECKS
 from harnesses.conformance.harness import (

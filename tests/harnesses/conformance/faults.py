@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import torch
 
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.errors import LinkFailed, PeerLost, TimedOut
 from harnesses.conformance.harness import (
     PATIENCE_S,

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.core.tensors.values import raw_bytes
 from gossamer.decoupled.letters import Mail
 from gossamer.errors import CommError

@@ -11,7 +11,7 @@ from gossamer.cluster.net.certs import Credentials, worker_name
 from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from harnesses.conformance.harness import SLACK_S, left_over
 
 KEEPALIVE_S = 1.0

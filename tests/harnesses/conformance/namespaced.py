@@ -31,8 +31,7 @@ from torch import Tensor
 from gossamer import errors
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import Outgoing
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.runtime.messaging.transport import Transport
 from gossamer.testing.namespaces import Hosts, shaped_hosts
 from harnesses.conformance.agent import hear, say

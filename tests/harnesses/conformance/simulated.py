@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.decoupled.letters import Mail
 from gossamer.runtime.messaging.transport import Transport
 from gossamer.sim.clock import NS_PER_S, VirtualLoop, to_ns

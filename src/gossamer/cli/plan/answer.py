@@ -5,7 +5,7 @@ import math
 from rich.table import Table
 
 from gossamer.cli.plan.network import site_name
-from gossamer.comm.mixing.slice_sizes import SLICE_CODEC
+from gossamer.comm.slow_links.slice_sizes import SLICE_CODEC
 from gossamer.comm.transfers import QUIET_S
 from gossamer.core.process.cores import THREADS_MAX
 from gossamer.core.shell import printable

@@ -37,7 +37,6 @@ from gossamer.cluster.checkpoints.tensor_file import (
 )
 from gossamer.cluster.checkpoints.user_state import USER_FILE, RankStates, user_tensors
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.comm.state import (
     kept_of,
     moments_of,
@@ -63,6 +62,7 @@ from gossamer.core.files.checkpoint_folders import (
 from gossamer.core.files.run_files import ROUND_PREFIX
 from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.core.tensors.profiling import profiled
+from gossamer.decoupled.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.notices import notify
 from gossamer.runtime.membership.lineage import Retention, is_abandoned
@@ -81,7 +81,7 @@ Write = Callable[[Path, Mapping[str, Tensor]], Checksums]
 SMALL_BYTES = 4 << 20  # verifying so much costs less than joining again with an older checkpoint
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = (
-    "anchored"  # in `state.json`: it has the tensors of `gossamer.comm.mixing.anchored_average`
+    "anchored"  # in `state.json`: it has the tensors of `gossamer.decoupled.anchored_average`
 )
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
 EVALUATES_ANCHOR = "evaluates_anchor"  # in `state.json`: see `Checkpointer.evaluates_anchor`

@@ -22,8 +22,7 @@ import torch
 from torch import Tensor
 
 from gossamer.core.files.run_files import UPDATE_LOG
-from gossamer.decoupled.storage.log_index import LogEntry
-from gossamer.decoupled.storage.update_log import KEPT_COPIES, UpdateLog
+from gossamer.decoupled.storage.update_log import KEPT_COPIES, LogEntry, UpdateLog
 from gossamer.notices import notify_once
 
 _CRC_BYTES = 4

@@ -27,7 +27,6 @@ from gossamer.cluster.checkpoints.checkpoint import (
 from gossamer.cluster.checkpoints.tensor_file import TENSOR_CHECKSUMS, Checksums, read_into
 from gossamer.cluster.checkpoints.user_state import USER_FILE
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing.anchored_average import ANCHOR
 from gossamer.comm.state import below, ema_names, set_progress, state_tensors, tensors_by_name
 from gossamer.core.files.checkpoint_folders import (
     check_file,
@@ -39,6 +38,7 @@ from gossamer.core.files.checkpoint_folders import (
 )
 from gossamer.core.files.run_files import ROUND_PREFIX
 from gossamer.core.files.stored_tensors import StoredTensors
+from gossamer.decoupled.anchored_average import ANCHOR
 from gossamer.errors import CheckpointError
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT

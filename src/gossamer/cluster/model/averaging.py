@@ -11,15 +11,15 @@ from torch import Tensor
 from gossamer.cluster.checkpoints.checkpoint import EVALUATES_ANCHOR, SHARED_MODEL
 from gossamer.cluster.model.results import read_summary
 from gossamer.cluster.model.selection import read_label
-from gossamer.comm.mixing.anchored_average import (
+from gossamer.comm.mixing.merge import mean_of, weighted_average
+from gossamer.core.files.stored_tensors import StoredTensors, read_values
+from gossamer.decoupled.anchored_average import (
     ANCHOR,
     RECORD,
     FinalWeights,
     MergeRecord,
     sample_slices,
 )
-from gossamer.comm.mixing.merge import mean_of, weighted_average
-from gossamer.core.files.stored_tensors import StoredTensors, read_values
 from gossamer.errors import CheckpointError
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]

@@ -34,7 +34,6 @@ from gossamer.cluster.checkpoints.checkpoint import EVALUATES_ANCHOR, SHARED_MOD
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.model.best_record import BestRecord
 from gossamer.cluster.model.selection import SavedModel, Selection, Which, result_in, select_models
-from gossamer.comm.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.core.files.checkpoint_folders import STATE, complete, read_sealed, remove, seal
 from gossamer.core.files.run_files import (
     BEST_RECORD,
@@ -46,6 +45,7 @@ from gossamer.core.files.run_files import (
     worker_name,
 )
 from gossamer.core.units import format_bytes
+from gossamer.decoupled.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.errors import CheckpointError
 from gossamer.notices import channel_initializer, notify
 from gossamer.runtime.membership.protocol import Index

@@ -26,7 +26,6 @@ from gossamer.cluster.checkpoints.abandoned import RESULTS, move_aside
 from gossamer.cluster.checkpoints.tensor_file import read_into, write_tensors
 from gossamer.cluster.model.pretrained import complete_in_place, saved_places
 from gossamer.cluster.model.read_back import has_values
-from gossamer.comm.mixing.anchored_average import ANCHOR, Anchored
 from gossamer.comm.state import kept_from, kept_of, tensors_by_name
 from gossamer.core.files.atomic import link_or_copy, to_json, write_atomically
 from gossamer.core.files.checkpoint_folders import appear, remove, written_atomically
@@ -41,6 +40,7 @@ from gossamer.core.files.run_files import (
 from gossamer.core.files.stored_tensors import StoredTensors, read_values
 from gossamer.core.process.heartbeat import beat
 from gossamer.core.tensors.values import as_one_call
+from gossamer.decoupled.anchored_average import ANCHOR, Anchored
 from gossamer.errors import CheckpointError
 from gossamer.runtime.membership.lineage import last_generation
 from gossamer.runtime.membership.protocol import Rollback

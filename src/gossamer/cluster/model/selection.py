@@ -41,7 +41,7 @@ from gossamer.runtime.membership.lineage import is_abandoned
 from gossamer.runtime.membership.protocol import BestRound, Rollback
 from gossamer.runtime.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.stored.checkpoints import VERSIONS, open_checkpoint
-from gossamer.stored.journals import summary_generation
+from gossamer.stored.runs import summary_generation
 
 Which = int | Literal["best"] | None
 """The round to export; None: the newest."""

@@ -34,8 +34,7 @@ from gossamer.cluster.probe.transfers import ANSWER_S, LIMITS, LONGEST_S, measur
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.relay.server import RelayService
 from gossamer.cluster.transport.endpoint import GrpcTransport
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.core.checks import PROBED_SITES_MAX
 from gossamer.errors import CommError, ConfigError, RunFailed
 

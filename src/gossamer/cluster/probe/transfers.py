@@ -33,8 +33,7 @@ from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.growth import PathState
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import Transfer
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.errors import PayloadCorrupt
 from gossamer.runtime.messaging.transport import Transport
 

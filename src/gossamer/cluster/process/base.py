@@ -59,9 +59,8 @@ from gossamer.cluster.site_name import site_name
 from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
-from gossamer.comm.context import MethodState, Outgoing
-from gossamer.comm.rules import Rules
-from gossamer.comm.segments import num_segments
+from gossamer.comm.all_reduce.segments import num_segments
+from gossamer.comm.context import MethodState, Outgoing, Rules
 from gossamer.comm.tasks import uninterrupted
 from gossamer.comm.transfers import Observer
 from gossamer.core.files.run_files import folders_here, worker_folder

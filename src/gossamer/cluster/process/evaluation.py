@@ -23,9 +23,9 @@ from gossamer.cluster.process.member import Member, ends_with_average
 from gossamer.cluster.process.saving.checkpointer import Checkpointer
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.core.metrics import NAMES_MAX, is_name
 from gossamer.core.tensors.values import is_finite
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.events import HeldOut
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext

@@ -42,8 +42,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gossamer.comm.tags import Tag
 from gossamer.comm.tasks import uninterrupted
+from gossamer.comm.traffic import Tag
 from gossamer.core.files.run_files import TAPE as TAPE  # noqa: PLC0414
 from gossamer.decoupled.letters import Letter
 from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersion, kind_of

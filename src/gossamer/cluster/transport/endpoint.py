@@ -46,7 +46,7 @@ from gossamer.cluster.transport.site_path import SitePath
 from gossamer.cluster.transport.stream import Counters
 from gossamer.cluster.transport.wire import ID_BYTES, Header
 from gossamer.comm.context import Outgoing
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
 from gossamer.runtime.messaging.mailbox import Average

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from gossamer.cluster.transport.data_path import Arrival
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.wire import Header, Reason, Refused, new_payload
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost, check
 from gossamer.runtime.messaging.mailbox import Incoming, Key, Mailbox
 

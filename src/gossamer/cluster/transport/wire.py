@@ -29,8 +29,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, CONTROL_BYTES_MAX, PAYLOAD, Traffic
+from gossamer.comm.traffic import CONTROL, CONTROL_BYTES_MAX, PAYLOAD, Tag, Traffic
 from gossamer.core.tensors.host_memory import returned_memory
 from gossamer.errors import LinkFailed
 from gossamer.printing import printable

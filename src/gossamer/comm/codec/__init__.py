@@ -15,8 +15,9 @@ Blocks of another size are written "int4:256".
 `base` has the interface, `floats`, `blocks`, `ternary` and `sparse` the codecs, `registry` and
 `payloads` find them by name, `sharded` applies them to a site's vectors, `kernels` and `loops` are
 their compiled form, `logarithm` encodes a joiner's moments, and `chunks` SparseLoCo's messages.
-`partial` has payloads of any size for slow links, which consist of `tiles`, `factors` and `masks`.
-May import `training`, `sharding` and `errors`.
+`partial/` has payloads of any size for slow links.
+
+Imports nothing else of `comm`.
 """
 
 from gossamer.comm.codec.base import Codec

@@ -2,6 +2,9 @@
 
 `fragments_of` keeps tensors whole, as merges by a tensor's norm need. `equal_fragments` splits
 tensors where fragments would otherwise differ in size, as with a large embedding.
+
+A `Schedule` has the steps at which each is synchronised. `select_subset` chooses the tensors of a
+mix that takes only some, by name or as parts of a decoder.
 """
 
 import itertools
@@ -24,6 +27,8 @@ _LARGE_VALUES = 2**29  # 2 GiB, of which a merge holds several copies
 _SPREAD_MAX = 1.1  # the largest fragment over the smallest, up to which no tensor is split
 _KERNEL_MAX = 64  # the width of a convolution's kernel
 _ALIGNMENT_MAX = 4096  # values; a codec's block that spans two ranks has to be sent between them
+# The subset of the paper: embedding, head and the first two layers, 43 % of its 1.5B model.
+PAPER_SUBSET = ["embedding", "head", "layers.0", "layers.1"]
 
 
 @dataclass(frozen=True)
@@ -195,3 +200,80 @@ def _section(slot: Slot, whole: Slot) -> tuple[int, int, int, int]:
     if len(whole.shape) > 2 and whole.shape[-1] > _KERNEL_MAX:  # matrices in a stack, as of experts
         rows = max(1, math.prod(whole.shape[:-1]))
     return rows, whole.numel // rows, slot.offset - whole.offset, slot.end - whole.offset
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """Steps at which each fragment is due: t = 1, 2, ... with t mod period = its offset.
+
+    Offsets are evenly spread over 0 .. period - 1, so each fragment is due once in a period. They
+    are distinct unless there are more fragments than steps. A single fragment is due at the end of
+    each period.
+    """
+
+    num_fragments: int
+    period: int
+
+    def check_one_at_a_time(self) -> None:
+        """Raise `ConfigError` if several fragments are due at one step."""
+        if self.num_fragments > self.period:
+            raise ConfigError(
+                f"fragments: from 1 to as many as the {self.period} steps of a cycle; "
+                f"got {self.num_fragments}"
+            )
+
+    def offset(self, fragment: int) -> int:
+        """Return a fragment's offset t_p, in 0 .. period - 1."""
+        return fragment * self.period // self.num_fragments
+
+    def all_due(self, step: int) -> range:
+        """Return the fragments that are due at a global step; none if `step` < 1."""
+        position = step % self.period
+        first, end = (-(-at * self.num_fragments // self.period) for at in (position, position + 1))
+        return range(first, end if step > 0 else first)
+
+    def due(self, step: int) -> int | None:
+        """Return the fragment that is due, if any, where they are due one at a time."""
+        return next(iter(self.all_due(step)), None)
+
+    def steps_since(self, fragment: int, step: int) -> int:
+        """Return the steps from when the fragment was last due, or would have been, to `step`."""
+        return (step - self.offset(fragment)) % self.period
+
+    def steps_to_next(self, step: int) -> int:
+        """Return the steps from `step` to the next at which any fragment is due."""
+        position = step % self.period
+        return self.offset(-(-(position + 1) * self.num_fragments // self.period)) - position
+
+
+def select_subset(layout: ParameterLayout, patterns: Sequence[str]) -> tuple[slice, ...]:
+    """Return the slices of a subset: as `layout.select`, and by structure where names fail.
+
+    "embedding", "head" and "layers.N" are those parts of a decoder if no tensor has that name.
+    `PAPER_SUBSET` takes what is trained of embedding and head, and the first two trained layers.
+    Raises `ConfigError` for a pattern that selects nothing.
+    """
+    unmatched = [p for p in patterns if not any(slot.matches(p) for slot in layout.slots)]
+    if not unmatched:
+        return layout.select(patterns)
+    decoder = decoder_of(layout)
+    if set(patterns) == set(PAPER_SUBSET):
+        if decoder is None:
+            raise ConfigError(
+                "the subset of embedding, head and first two layers needs a decoder with a "
+                "numbered list of layers, and this model is none; set mix2_subset to names of its "
+                f"tensors, such as {layout.names[0]!r}, or use GlobalM1LocalM2, which mixes all"
+            )
+        return _slices(layout, [decoder.embedding, decoder.head, *[*decoder.layers.values()][:2]])
+    parts: dict[str, tuple[Slot, ...]] = {}
+    if decoder is not None:
+        parts = {"embedding": decoder.embedding, "head": decoder.head}
+        parts |= {f"layers.{number}": slots for number, slots in decoder.layers.items()}
+    layout.select([p for p in unmatched if not parts.get(p)])  # refuses them, with a hint
+    named = [slot for slot in layout.slots if any(slot.matches(p) for p in patterns)]
+    return _slices(layout, [named, *(parts[p] for p in unmatched)])
+
+
+def _slices(layout: ParameterLayout, parts: Sequence[Sequence[Slot]]) -> tuple[slice, ...]:
+    names = {slot.name for part in parts for slot in part}
+    return merge(slice(slot.offset, slot.end) for slot in layout.slots if slot.name in names)

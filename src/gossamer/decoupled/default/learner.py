@@ -29,21 +29,23 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from gossamer.comm.codec.partial import is_partial
-from gossamer.comm.mixing.anchored_average import kept_age_max
-from gossamer.comm.mixing.costs import MergeCost, MergeWork, SiteWork
-from gossamer.comm.mixing.fragments import Fragment
-from gossamer.comm.mixing.schedule import Schedule
+from gossamer.comm.codec.partial.formats import is_partial
+from gossamer.comm.mixing.fragments import Fragment, Schedule
 from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
 from gossamer.core.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
 from gossamer.core.units import format_duration
+from gossamer.decoupled.anchored_average import kept_age_max
 from gossamer.decoupled.codec_costs import costs_with, spend_on, spend_on_masks, whole_merge_s
+from gossamer.decoupled.costs import MergeCost, MergeWork, SiteWork
 from gossamer.decoupled.default.buffer_merges import LearnerBuffers
 from gossamer.decoupled.default.freezing import FrozenAtLearner
-from gossamer.decoupled.default.link_estimates import observed_interval, transfer_steps
 from gossamer.decoupled.default.merge_policy import ROUNDS_SILENT
-from gossamer.decoupled.default.message_size import may_be_partial
+from gossamer.decoupled.default.message_size import (
+    may_be_partial,
+    observed_interval,
+    transfer_steps,
+)
 from gossamer.decoupled.default.outage import OutageWatch
 from gossamer.decoupled.learner import (
     SENT,
@@ -53,7 +55,6 @@ from gossamer.decoupled.learner import (
     show_speedup,
     write_anchor,
 )
-from gossamer.decoupled.lending import Lender
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.merging.interval import merge_interval
 from gossamer.decoupled.merging.last_merge import (
@@ -80,8 +81,9 @@ from gossamer.decoupled.messages import (
     read,
     send,
 )
-from gossamer.decoupled.routes import Routes
+from gossamer.decoupled.restoring import Lender
 from gossamer.decoupled.rule import MergeRule
+from gossamer.decoupled.shards import Routes
 from gossamer.decoupled.updates.downlink import UPDATES, StepReceiver, sends_steps
 from gossamer.decoupled.updates.fragment_record import (
     FragmentRecord,

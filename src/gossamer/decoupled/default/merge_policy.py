@@ -31,9 +31,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from gossamer.comm.mixing.anchored_average import ROUNDS_KEPT_MAX
+from gossamer.comm.mixing.fragments import Schedule
 from gossamer.comm.mixing.merge import APART_STEPS
-from gossamer.comm.mixing.schedule import Schedule
+from gossamer.decoupled.anchored_average import ROUNDS_KEPT_MAX
 from gossamer.decoupled.default.catch_up import CatchUp
 from gossamer.decoupled.merging.last_merge import overdue_after
 from gossamer.decoupled.merging.outer_step import MergeKind, Occasion

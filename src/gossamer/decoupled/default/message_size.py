@@ -1,8 +1,8 @@
-"""A syncer's measurements of links and processes, from which `merging.sizes` follow.
+"""Measurements of links and processes, from which a merge's size (`merging.sizes`) and pace follow.
 
-Rates are measured between two processes, while payloads are under way. Syncers that share a link
-thus each see their part of it, and need no agreement. But each also gains from the others' pauses,
-so it counts on less. Otherwise payloads would grow until they queue, and arrive stale.
+A syncer measures rates between two processes, while payloads are under way. Syncers that share a
+link thus each see their part of it, and need no agreement. But each also gains from the others'
+pauses, so it counts on less. Otherwise payloads would grow until they queue, and arrive stale.
 
 A syncer's first merges are partial on any link, as a dense one could hold an unmeasured link for
 hundreds of steps.
@@ -10,19 +10,23 @@ hundreds of steps.
 A learner that is away has to fetch the updates of that time later. So its link still limits their
 size and their pace, for as long as the update log reaches back. While it catches up, new updates
 take only a quarter of that link.
+
+A learner estimates the links' speed from its own counts of steps, which replays repeat.
 """
 
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, replace
-from statistics import median_low
+from statistics import median, median_low
 from typing import Any
 
-from gossamer.comm.codec.partial import DENSE, RANK_MAX, PartialFormat, format_for
+from gossamer.comm.codec.partial.formats import DENSE, RANK_MAX, PartialFormat, format_for
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.core.throughput import MEASURED_BYTES_LEAST
 from gossamer.decoupled.default.merge_policy import MergePolicy, Postpone
+from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.merging.interval import TARGET_STEPS, target_s
 from gossamer.decoupled.merging.relearning import Overlap, Relearning
@@ -35,6 +39,7 @@ from gossamer.decoupled.merging.sizes import (
     time_of_a_rank,
 )
 from gossamer.decoupled.messages import Capacity, Pull, read_all
+from gossamer.decoupled.updates.fragment_record import FragmentRecord
 from gossamer.decoupled.vectors.partial_merge import tiles_in
 
 _log = logging.getLogger(__name__)
@@ -46,6 +51,8 @@ _AWAY_SHARE = 2 / 3  # of a link: as much as updates take when they alternate wi
 _CATCH_UP_SHARE = 1 / 4  # of a link, that new updates take while the missed ones travel
 _LOGGED_MERGES = 20  # so many dense updates are as large as a snapshot
 _PACED_INTERVALS_MAX = 4  # a link that needs longer for the smallest updates cannot follow them
+_HAND_OFF_STEPS = 2  # from an answer to its update, even on the fastest link
+_START_STEPS = 7  # until a fast link has brought the first updates
 
 
 def may_be_partial(ctx: LetterContext, fragments: Sequence[Fragment]) -> bool:
@@ -214,3 +221,34 @@ class MessageSizes:
         own_s = time_of_a_rank(seconds * self._numel / part.numel, form.rank)
         others_s = [rank_ns / 1e9 for _, rank_ns in self._capacities(learners)]
         measured.rank_s = [*measured.rank_s[1:], max([own_s, *others_s])]
+
+
+def observed_interval(state: LearnerState) -> float:
+    """Return the steps between two dense merges of a value, as they occur.
+
+    Sites drift apart most in a run's first steps. So until an interval is complete, it is
+    extrapolated from the fragments that have had their first merge.
+    With partial merges it is the length of a sweep.
+    """
+    return _between_merges(state) * (state.form.num_slices if state.form else 1)
+
+
+def _between_merges(state: LearnerState) -> float:
+    if state.merge_gaps:
+        return median(state.merge_gaps.values())
+    steps = int(state.steps.max())
+    num_merged = int(state.versions.count_nonzero())
+    steps_per_fragment = (steps - _START_STEPS) / (num_merged + 1)
+    return max(steps, steps_per_fragment * len(state.versions))
+
+
+def transfer_steps(state: LearnerState, records: Sequence[FragmentRecord]) -> float:
+    """Return an upper estimate of the steps for which a usual merge of the model fills a link.
+
+    That is at most the merge interval, and at most the sum of all fragments' round trips.
+    """
+    trips = [record.carried_steps for record in records if record.carried_steps is not None]
+    if not trips:
+        return 0.0
+    one_by_one = len(records) * max(0.0, median(trips) - _HAND_OFF_STEPS)
+    return min(one_by_one, median(state.merge_gaps.values() or [math.inf]))

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.codec.partial.formats import PartialFormat
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.default import merge_policy
 from gossamer.decoupled.default.merge_policy import ClosePull, MergePolicy, OpenPull

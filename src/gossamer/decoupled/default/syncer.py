@@ -6,21 +6,18 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.comm.mixing.anchored_average import ROUNDS_KEPT_MAX
-from gossamer.comm.mixing.costs import MergeWork
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.mixing.merge import token_weight, weights_if_apart
+from gossamer.decoupled.anchored_average import ROUNDS_KEPT_MAX
 from gossamer.decoupled.codec_costs import spend_on, spend_on_masks
-from gossamer.decoupled.default.buffer_merges import merge_buffers
-from gossamer.decoupled.default.buffer_pulls import BufferPulls
+from gossamer.decoupled.costs import MergeWork
+from gossamer.decoupled.default.buffer_merges import BufferPulls, merge_buffers
 from gossamer.decoupled.default.freezing import FrozenAtSyncer, clear_error
-from gossamer.decoupled.default.handover import Handover
 from gossamer.decoupled.default.merge_policy import Merged, MergePolicy
 from gossamer.decoupled.default.message_size import MessageSizes, may_be_partial
 from gossamer.decoupled.default.pulls import ClosedPull, Pulls
-from gossamer.decoupled.default.roll_call import RollCall
+from gossamer.decoupled.default.takeover import Handover, RollCall
 from gossamer.decoupled.letters import LOST, LetterContext
-from gossamer.decoupled.mean import Averaging, DenseMean
 from gossamer.decoupled.merging.last_merge import share_of_sites
 from gossamer.decoupled.merging.outer_step import MergeKind, Occasion
 from gossamer.decoupled.merging.plan import MergeFacts, MergePlan, plan_merge
@@ -29,7 +26,14 @@ from gossamer.decoupled.messages import Answer, reject
 from gossamer.decoupled.reports import Reports
 from gossamer.decoupled.restoring import Restorer
 from gossamer.decoupled.rule import MergeRule
-from gossamer.decoupled.syncer import GlobalModel, MergedWork, SyncerState, record_merge
+from gossamer.decoupled.syncer import (
+    Averaging,
+    DenseMean,
+    GlobalModel,
+    MergedWork,
+    SyncerState,
+    record_merge,
+)
 from gossamer.decoupled.token_budget import tally_for
 from gossamer.decoupled.updates.downlink import KEPT_ERROR, sends_steps
 from gossamer.decoupled.vectors.block_merge import EncodedMean

@@ -18,7 +18,7 @@ def merge_interval(round_steps: int, num_rounds: int, cost_steps: float) -> int:
     """Return the steps between two merges, at most a round's.
 
     Args:
-        cost_steps: the time that a merge takes from a site's loop (`gossamer.comm.mixing.costs`).
+        cost_steps: the time that a merge takes from a site's loop (`gossamer.decoupled.costs`).
     """
     by_length = min(round_steps * num_rounds // MERGES_PER_RUN, _INTERVAL_MAX)
     by_cost = cost_steps / _COST_SHARE

@@ -4,8 +4,9 @@ With k the slice whose turn it is, a matrix x travels as
 
     C(x) = F(x) + ternary(slice k of x - F(x))
 
-F is a low-rank product of ternary factors (`gossamer.comm.codec.factor_fit`). Vectors, and matrices
-of up to 64 rows or columns, are *thin*: they have no factors, and their slice is all of them.
+F is a low-rank product of ternary factors (`gossamer.comm.codec.partial.factors`). Vectors, and
+matrices of up to 64 rows or columns, are *thin*: they have no factors, and their slice is all of
+them.
 
 A value that no site has changed does not change: F leaves out a *mask*. An answer's mask covers the
 values that are unchanged now, and that the learner's previous answer has covered. An update's mask
@@ -20,19 +21,18 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.codec.kernels import Runs
-from gossamer.comm.codec.mask_search import common_mask
-from gossamer.comm.codec.masks import NOTHING
-from gossamer.comm.codec.partial import TileCodec
-from gossamer.comm.codec.tile_passes import take_sent
-from gossamer.comm.codec.tile_values import (
+from gossamer.comm.codec.partial.formats import TileCodec, TileKind
+from gossamer.comm.codec.partial.mask_search import common_mask
+from gossamer.comm.codec.partial.masks import NOTHING
+from gossamer.comm.codec.partial.tile_values import (
     TileBatch,
     TileMasks,
     TileValues,
     add_products,
     encode_batches,
     prepare_slices,
+    take_sent,
 )
-from gossamer.comm.codec.tiles import TileKind
 from gossamer.decoupled.merging.outer_step import Coefficients
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.merging.relearning import Overlap

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.codec.partial.formats import PartialFormat
 from gossamer.comm.mixing.merge import APART_STEPS, token_weight
 from gossamer.decoupled.merging.last_merge import rounding_for
 from gossamer.decoupled.merging.outer_step import MergeKind, Occasion, OuterRule, OuterStep

@@ -2,21 +2,21 @@
 
 Sites that merge rarely drift apart. So a merge has the largest payloads that the slowest link
 carries in the target interval: dense ones if they fit, and else partial ones. Their rank is at most
-what the slowest process can compute in that time. `gossamer.comm.codec.partial.format_for` divides
-their bytes: up to 70 % for the factors, and the rest for the slice.
+what the slowest process can compute in that time. `gossamer.comm.codec.partial.formats.format_for`
+divides their bytes: up to 70 % for the factors, and the rest for the slice.
 """
 
 from typing import NamedTuple
 
-from gossamer.comm.codec.partial import (
+from gossamer.comm.codec.partial.formats import (
     DENSE,
     RANK_MAX,
     SIZE_MAX,
     PartialCodec,
     PartialFormat,
+    Tile,
     format_for,
 )
-from gossamer.comm.codec.tiles import Tile
 from gossamer.decoupled.merging.interval import target_s
 
 FIRST_SIZE = 1 / 16  # of a dense merge, until the links are measured

@@ -5,15 +5,21 @@ from functools import partial
 
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import LetterContext
-from gossamer.decoupled.mean import Averaging, DenseMean
 from gossamer.decoupled.merging.outer_step import Occasion
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.messages import Answer
-from gossamer.decoupled.paper.requests import Requests
+from gossamer.decoupled.paper.quorum import Requests
 from gossamer.decoupled.reports import Reports
 from gossamer.decoupled.restoring import Restorer
 from gossamer.decoupled.rule import MergeRule
-from gossamer.decoupled.syncer import GlobalModel, MergedWork, SyncerState, record_merge
+from gossamer.decoupled.syncer import (
+    Averaging,
+    DenseMean,
+    GlobalModel,
+    MergedWork,
+    SyncerState,
+    record_merge,
+)
 from gossamer.decoupled.token_budget import tally_for
 
 

@@ -7,7 +7,7 @@ a learner (`gossamer.runtime.transfer.syncer_start`), the syncer's values of it 
   date, and also a learner that has missed some.
 - It serves no snapshot, and the syncer saves no checkpoint.
 - A dense merge replaces a partial one whose masks refer to the weights
-  (`gossamer.comm.codec.masks`).
+  (`gossamer.comm.codec.partial.masks`).
 
 The first checksum afterwards shows each learner that it has the syncer's bits.
 """

@@ -19,7 +19,7 @@ from gossamer.comm.checks import checksum, checksum_from_sums, checksum_of_runs
 from gossamer.comm.codec.base import LARGEST, check_encodable
 from gossamer.comm.codec.blocks import BlockCodec
 from gossamer.comm.codec.kernels import Sections
-from gossamer.comm.codec.partial import DENSE
+from gossamer.comm.codec.partial.formats import DENSE
 from gossamer.comm.codec.payloads import kernels_with
 from gossamer.comm.coding import Coding
 from gossamer.comm.mixing.fragments import Fragment
@@ -44,8 +44,8 @@ from gossamer.decoupled.messages import (
     send,
 )
 from gossamer.decoupled.shards import Merging
-from gossamer.decoupled.storage.log_index import Stamp
 from gossamer.decoupled.storage.pending_weights import UNCHECKED, KeptUpdate
+from gossamer.decoupled.storage.update_log import Stamp
 from gossamer.decoupled.updates.fragment_record import FragmentRecord
 from gossamer.decoupled.updates.recovery import (
     CATCHING_UP,

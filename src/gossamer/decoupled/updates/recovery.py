@@ -18,18 +18,18 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.checks import checked, checksum, checksum_of_runs
-from gossamer.comm.codec.partial import DENSE, RANK_MAX, PartialFormat, is_partial
+from gossamer.comm.codec.partial.formats import DENSE, RANK_MAX, PartialFormat, is_partial
 from gossamer.comm.coding import Encoding
-from gossamer.comm.mixing.costs import MergeWork
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.core.process.heartbeat import beat
 from gossamer.core.tensors.values import raw_bytes
 from gossamer.decoupled.codec_costs import spend_on
+from gossamer.decoupled.costs import MergeWork
 from gossamer.decoupled.letters import NOTHING, LetterContext
 from gossamer.decoupled.merging.rounding import codec_of_payload
 from gossamer.decoupled.messages import ExactUpdate, RestoredWeights, Weights, reject
-from gossamer.decoupled.storage.log_index import LogEntry, LogIndex, Stamp
 from gossamer.decoupled.storage.pending_weights import UNCHECKED
+from gossamer.decoupled.storage.update_log import LogEntry, LogIndex, Stamp
 from gossamer.decoupled.vectors import partial_merge
 from gossamer.decoupled.vectors.answers import merged_weights, placement_of
 from gossamer.errors import PayloadCorrupt

@@ -7,7 +7,7 @@ device could still flush tiny numbers to zero, or lose the sign of a zero.
 import torch
 from torch import Tensor
 
-from gossamer.comm.codec.partial import DENSE, RANK_MAX, PartialFormat
+from gossamer.comm.codec.partial.formats import DENSE, RANK_MAX, PartialFormat
 from gossamer.comm.codec.payloads import precise_codec
 from gossamer.comm.mixing.fragments import Fragment, equal_fragments
 from gossamer.decoupled.vectors import answers, partial_merge

@@ -17,19 +17,26 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.codec.kernels import Runs
-from gossamer.comm.codec.mask_search import answer_masks
-from gossamer.comm.codec.masks import NOTHING, Mask, needs_weights
-from gossamer.comm.codec.partial import PartialCodec, PartialFormat, masks_in, tensor_of_masks
-from gossamer.comm.codec.tile_passes import advance_by, short_difference
-from gossamer.comm.codec.tile_values import (
+from gossamer.comm.codec.partial.formats import (
+    PartialCodec,
+    PartialFormat,
+    Tile,
+    masks_in,
+    tensor_of_masks,
+    tiles_of,
+)
+from gossamer.comm.codec.partial.mask_search import answer_masks
+from gossamer.comm.codec.partial.masks import NOTHING, Mask, needs_weights
+from gossamer.comm.codec.partial.tile_values import (
     Bases,
     TileBatch,
     TileMasks,
     TileValues,
+    advance_by,
     encode_batches,
     prepare_slices,
+    short_difference,
 )
-from gossamer.comm.codec.tiles import Tile, tiles_of
 from gossamer.comm.mixing.fragments import Fragment
 from gossamer.core.process.cores import on_threads, thread_shares
 from gossamer.core.process.heartbeat import beat
@@ -45,15 +52,13 @@ from gossamer.decoupled.vectors.tile_batches import (
     Piece,
     ScatteredVector,
     groups_with_memory,
-    whole_pieces,
-)
-from gossamer.decoupled.vectors.tile_ranks import (
     held_pieces,
     held_sizes,
     moved_to_owners,
     owners_of,
     placements_by_tile,
     travelling_sizes,
+    whole_pieces,
 )
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.training.device_room import OF_RANK, DeviceRoom, in_room, slices_on, views_on

@@ -15,7 +15,7 @@ from typing import Any
 
 from gossamer.comm.codec import PLAIN
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing import slice_sizes
+from gossamer.comm.slow_links import slice_sizes
 from gossamer.core.units import Range
 from gossamer.errors import ConfigError
 from gossamer.lab.plan.evidence import (
@@ -604,7 +604,7 @@ def _learners_cost(
 
 
 def _slices_cost(question: Question, method: Method, network: Network) -> RoundCost | None:
-    """Return a round of `gossamer.comm.link_fit`; None if the method does its own exchanges."""
+    """Return a round of `gossamer.comm.slow_links.link_fit`; None if the method does its own exchanges."""
     sites = question.num_sites
     if not isinstance(method, FittedGossip) or method.merge_every != "auto" or sites == 1:
         return None

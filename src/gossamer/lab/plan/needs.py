@@ -8,7 +8,7 @@ from typing import Literal
 import torch
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing.costs import COMPILED
+from gossamer.decoupled.costs import COMPILED
 from gossamer.lab.plan.question import Question
 from gossamer.lab.plan.rank_costs import NUMBA_BYTES, StateBytes
 from gossamer.lab.plan.syncer import CpuTimes, cpu_times, num_fragments, open_share, syncer_shares
@@ -75,7 +75,7 @@ def replica_bytes(question: Question, method: Method) -> dict[str, float]:
 
 
 def with_slices(sizes: Mapping[str, float]) -> dict[str, float]:
-    """Return `replica_bytes` with the global weights and the residual of `comm.slice_average`."""
+    """Return `replica_bytes` with the global weights and the residual of `comm.slow_links.slice_average`."""
     return {**sizes, _STATE: sizes[_STATE] + 2 * sizes["parameters"]}
 
 

@@ -10,12 +10,12 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
-from gossamer.comm.mixing.costs import MergeCosts, SiteWork
 from gossamer.core.checks import PLANNED_SITES_MAX
 from gossamer.core.process.cores import THREADS_MAX
 from gossamer.core.settings import Settings
 from gossamer.core.units import Count, Duration, Rate, Size, format_count
 from gossamer.decoupled.codec_costs import costs_with
+from gossamer.decoupled.costs import MergeCosts, SiteWork
 from gossamer.errors import ConfigError, nearest
 from gossamer.lab.plan.hardware import GPUS, Gpu, parse_gpus
 from gossamer.lab.plan.links import (

@@ -2,12 +2,12 @@
 
 A site has one rank for each GPU, and each rank works on its own share of the model with one core.
 The constants are measured on a CPU, with the benchmarks `pause`, `round_costs` and `site_memory`.
-The costs of merges through a syncer are in `gossamer.comm.mixing.costs`.
+The costs of merges through a syncer are in `gossamer.decoupled.costs`.
 """
 
 from dataclasses import dataclass
 
-from gossamer.comm.segments import PLAIN_VALUES_MAX, SEGMENT_MESSAGES_MAX
+from gossamer.comm.all_reduce.segments import PLAIN_VALUES_MAX, SEGMENT_MESSAGES_MAX
 
 PAUSE_S_PER_PARAMETER = 0.65 / 64e6
 """Seconds of one core for the arithmetic and the copies of one exchange in fp32."""

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import NamedTuple
 
-from gossamer.comm.codec.partial import RANK_MAX, SLICES_MAX
+from gossamer.comm.codec.partial.formats import RANK_MAX, SLICES_MAX
 from gossamer.comm.coding import Encoding
-from gossamer.comm.mixing.costs import FRAGMENT_S, MergeCosts, partial_costs, syncer_threads
+from gossamer.decoupled.costs import FRAGMENT_S, MergeCosts, partial_costs, syncer_threads
 from gossamer.decoupled.default.merge_policy import OPEN_SHARE, open_values_max
 from gossamer.decoupled.merging.interval import merge_interval
 from gossamer.decoupled.merging.last_merge import deserves_precision, is_worth_waiting

@@ -15,7 +15,7 @@ from itertools import chain
 from gossamer.cluster.changes import MAY_CHANGE, changes_between
 from gossamer.cluster.job import Job
 from gossamer.cluster.model.averaging import Vectors
-from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.errors import GossamerError, RunFailed, kind_of
 from gossamer.lab.replay.messages import MessageStore
 from gossamer.lab.replay.player import Player, StartStates

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing, Transfer
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.errors import TimedOut
 from gossamer.runtime.messaging.mailbox import Average

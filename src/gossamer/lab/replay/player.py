@@ -11,8 +11,8 @@ from gossamer.cluster.model.averaging import Vectors
 from gossamer.cluster.record.tape import FINISHED
 from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import Ledger
-from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.comm.state import below, settle
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.lab.replay.messages import MessageStore, PartId, StoreEndpoint

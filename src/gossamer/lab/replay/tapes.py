@@ -13,13 +13,13 @@ from pydantic import BaseModel, Field, ValidationError
 from gossamer import errors
 from gossamer.cluster.net.certs import describe_peer
 from gossamer.cluster.record.tape import NOW, TAPE, TAPE_VERSION, TAPE_VERSIONS
-from gossamer.comm.rules import Rules
-from gossamer.comm.tags import Tag
+from gossamer.comm.context import Rules
+from gossamer.comm.traffic import Tag
 from gossamer.errors import CheckpointError, CommError, ConfigError
 from gossamer.runtime.interfaces import Key
 from gossamer.runtime.membership.protocol import Index
 from gossamer.runtime.message_base import Counter, Role
-from gossamer.stored.tapes import release_of_tape
+from gossamer.stored.runs import release_of_tape
 
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
 

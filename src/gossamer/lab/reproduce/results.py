@@ -18,7 +18,7 @@ from gossamer.runtime.measure.sensitivity import sensitivity_of
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.together import simulate_together
-from gossamer.stored.results import method_in_key
+from gossamer.stored.settings import method_in_key
 
 _KEPT = ("eval_loss", "eval_accuracy", "consensus_l2", "bytes_sent", "time_s", "utilization")
 _CURVES = ("time_s", "eval_loss", "consensus_l2", "js_distance")

@@ -26,7 +26,7 @@ from gossamer.launch.site_file import (
     read_site_file,
 )
 from gossamer.notices import notify
-from gossamer.stored.hosts import keys_in_run_folder
+from gossamer.stored.runs import keys_in_run_folder
 
 PREPARED_JSON = "prepared.json"  # in the run's folder
 

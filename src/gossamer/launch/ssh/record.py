@@ -13,7 +13,7 @@ from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import Host
 from gossamer.notices import notify
 from gossamer.runtime.membership.spec import DEADLINE_S
-from gossamer.stored.hosts import open_record
+from gossamer.stored.runs import open_record
 
 
 class HostsRecord(BaseModel):

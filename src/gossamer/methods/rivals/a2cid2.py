@@ -50,8 +50,7 @@ from torch import Tensor
 
 from gossamer.comm.buffers import synchronise_buffers_in_pairs
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.meetings import Meetings
-from gossamer.comm.mixing.meetings import check_topology_of_meetings, chi_of_meetings
+from gossamer.comm.meetings import Meetings, check_topology_of_meetings, chi_of_meetings
 from gossamer.comm.mixing.topologies import TopologySetting, topology_field
 from gossamer.methods.base import Method, Sends, state_of
 from gossamer.training.layout import ParameterLayout

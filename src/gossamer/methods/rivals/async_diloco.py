@@ -61,16 +61,16 @@ from pydantic import Field
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.news import Row, steps_by_speed
 from gossamer.comm.shown import check_finite
+from gossamer.comm.slow_links.news import Row, steps_by_speed
 from gossamer.comm.traffic import PAYLOAD
 from gossamer.decoupled.letters import LOST, LetterContext, next_doublings, with_letters
-from gossamer.decoupled.merge_watch import MergeWatch
 from gossamer.decoupled.messages import Message, decode, encode, read, send
 from gossamer.decoupled.reports import warn_of_restoring
 from gossamer.decoupled.storage.share import SyncerShare
+from gossamer.decoupled.work_account import MergeWatch
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
+from gossamer.outer.nesterov import delayed_nesterov_step_
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 

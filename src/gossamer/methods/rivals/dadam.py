@@ -43,7 +43,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.mixing.consensus import NesterovGossip, check_agreement
+from gossamer.comm.mixing.spectra import NesterovGossip, check_agreement
 from gossamer.comm.mixing.topologies import TopologySetting, topology_field
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.methods.base import (

@@ -54,7 +54,7 @@ from torch import Tensor
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import average_survivors
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.mixing.groups import group_of, pull_of_random_groups, random_groups
+from gossamer.comm.mixing.matchings import group_of, pull_of_random_groups, random_groups
 from gossamer.comm.pairs import average_pair
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method, Sends, allow_unstable, state_of

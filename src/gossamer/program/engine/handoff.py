@@ -18,7 +18,7 @@ from torch import Tensor
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.checkpoints.user_state import StateSource
 from gossamer.cluster.job import Losses, Queued
-from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.errors import GossamerError, Interrupted, TooLate
 from gossamer.notices import notify
 from gossamer.program.engine.losses import LossSpan

@@ -14,8 +14,8 @@ from typing import assert_never
 from torch import Tensor, nn
 
 from gossamer.cluster.checkpoints.user_state import StateSource
-from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.core.tensors.values import is_finite
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.errors import ConfigError
 from gossamer.program.engine.evaluation import (
     evaluation_mode,

@@ -19,7 +19,7 @@ from torch.cuda import is_current_stream_capturing, is_initialized
 from torch.nn.utils import get_total_norm
 
 from gossamer.program.ranks.site import Site
-from gossamer.stored.schedules import stored_safe_of_tables
+from gossamer.stored.programs import stored_safe_of_tables
 from gossamer.training.optimizers.state import layers_of
 from gossamer.training.scaling.rate_limits import (
     MEASURED_EVERY,

@@ -28,7 +28,7 @@ from gossamer.program.schedule.scheduler_kinds import (
 )
 from gossamer.program.schedule.watched_scheduler import WatchedScheduler
 from gossamer.program.state.optimizer import UserSchedule
-from gossamer.stored.schedules import CALLS, stored_calls
+from gossamer.stored.programs import CALLS, stored_calls
 
 _FAR_BACK = 0.99  # replay only on a jump back below this fraction; else wait for the run
 

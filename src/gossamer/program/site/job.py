@@ -17,7 +17,7 @@ from torch import nn
 from gossamer.cluster.job import user_configuration
 from gossamer.cluster.process.needs import ProgramSizes, TrainerFiles
 from gossamer.cluster.process.program_hooks import ProgramHooks, program_workload, shared_examples
-from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.methods.base import Method
 from gossamer.program.ending.saving import save_user_model
 from gossamer.program.engine.proxy import EngineProxy

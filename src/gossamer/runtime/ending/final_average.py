@@ -7,21 +7,21 @@ from itertools import count
 import torch
 from torch import Tensor
 
-from gossamer.comm import buffer_marks
+from gossamer.comm import buffers as buffer_marks
+from gossamer.comm.all_reduce.segments import TABLE, TALLY
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.checks import checksum
 from gossamer.comm.codec.registry import codec_of
 from gossamer.comm.coding import Coding
 from gossamer.comm.collectives import all_reduce_until_complete, gather_numbers
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.mixing.anchored_average import Anchored, FinalWeights, sample_slices
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.comm.mixing.merge import APART_STEPS
-from gossamer.comm.mixing.slice_sizes import FINAL_CODEC
-from gossamer.comm.segments import TABLE, TALLY
 from gossamer.comm.shown import check_finite
-from gossamer.comm.slice_average import average_unsent, global_weights_of
+from gossamer.comm.slow_links.slice_average import average_unsent, global_weights_of
+from gossamer.comm.slow_links.slice_sizes import FINAL_CODEC
 from gossamer.comm.transfers import announced
+from gossamer.decoupled.anchored_average import Anchored, FinalWeights, sample_slices
 from gossamer.decoupled.letters import with_letters
 from gossamer.errors import RunFailed
 from gossamer.runtime.ending.final_ema import average_ema
@@ -53,7 +53,7 @@ async def average_replicas(
         is_spoilt: this worker's training has failed. Without `anchored`, its parameters count
             only if all are; with it, stale steps are left out instead.
         num_peers: the peer count of the run, if workers may have joined that were not planned.
-        anchored: of a learner; all then get the model of `gossamer.comm.mixing.anchored_average`.
+        anchored: of a learner; all then get the model of `gossamer.decoupled.anchored_average`.
         state: the method's. If it has global weights, only the differences to them are sent.
 
     Returns the workers whose parameters are in the mean. Raises as `all_reduce_until_complete`,

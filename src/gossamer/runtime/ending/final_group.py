@@ -8,9 +8,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from gossamer.comm.all_reduce.segments import TABLE
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Round
-from gossamer.comm.segments import TABLE
 from gossamer.comm.tasks import in_background
 from gossamer.decoupled.letters import LetterContext
 from gossamer.errors import CollectiveFailed, PeerLost, TimedOut

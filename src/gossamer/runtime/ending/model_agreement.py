@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing.anchored_average import ROUNDS_KEPT_MAX
 from gossamer.comm.mixing.fragments import Fragment
+from gossamer.decoupled.anchored_average import ROUNDS_KEPT_MAX
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import Update

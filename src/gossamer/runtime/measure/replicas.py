@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.divergence import js_distance, js_divergence_mway
-from gossamer.comm.mixing.anchored_average import Vectors
 from gossamer.comm.mixing.merge import mean_of, weighted_average
 from gossamer.core.introspection import implements
+from gossamer.decoupled.anchored_average import Vectors
 from gossamer.runtime.measure.consensus import l2_consensus
 from gossamer.runtime.measure.pooled import pool
 from gossamer.runtime.measure.settings import Measure

@@ -11,7 +11,7 @@ lists never mix wrong values.
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from gossamer.comm.tags import STATE_KINDS, Members, Tag
+from gossamer.comm.traffic import STATE_KINDS, Members, Tag
 
 EPOCH_BITS = 16  # the low bits of a tag's epoch count the members that have left the round
 

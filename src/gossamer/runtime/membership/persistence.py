@@ -20,7 +20,7 @@ from gossamer.runtime.membership.spec import EventRefused, RunSpec, SharedSettin
 from gossamer.runtime.membership.state_machine import Membership
 from gossamer.runtime.membership.views import status_of, verdict_on
 from gossamer.runtime.performance.costs import Bill
-from gossamer.stored.endings import current_early_end
+from gossamer.stored.runs import current_early_end
 
 _ASKS_AGAIN = "the coordinator has lost its file, and asks for its checkpoints again"
 

@@ -29,7 +29,7 @@ from typing import Protocol
 
 from torch import Tensor
 
-from gossamer.comm.tags import DECISION, GROUP, QUERY, RENEWAL, Tag
+from gossamer.comm.traffic import DECISION, GROUP, QUERY, RENEWAL, Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
 
 _FIRST_LISTS = 1  # decisions up to this phase also hold for all later segments

@@ -26,8 +26,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.tags import QUERY, Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, QUERY, Tag
 from gossamer.runtime.messaging.mailbox import LOOKS
 from gossamer.runtime.progress import Progress
 

@@ -26,7 +26,7 @@ from typing import Protocol
 from torch import Tensor
 
 from gossamer.comm.context import Outlet
-from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import Tag
 
 
 class Transport(Outlet, Protocol):

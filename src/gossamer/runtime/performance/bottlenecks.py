@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from statistics import fmean, median, median_low
 from typing import NamedTuple
 
-from gossamer.comm.slow_links import SHARE_MIN
+from gossamer.comm.slow_links.stragglers import SHARE_MIN
 from gossamer.core.process.cores import THREADS_MAX
 from gossamer.core.units import format_duration, format_megabits
 from gossamer.methods.base import Method

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from gossamer.comm.codec import PLAIN, codec_of
-from gossamer.comm.slow_links import SHARE_MIN
+from gossamer.comm.slow_links.stragglers import SHARE_MIN
 from gossamer.core.units import format_bytes
 from gossamer.methods.base import Method
 from gossamer.runtime.performance.costs import ModelSize, Setup

@@ -12,7 +12,7 @@ from gossamer.core.units import format_bytes, format_duration
 from gossamer.runtime.performance.alone import TimeAlone, time_alone
 from gossamer.runtime.performance.causes import Kind, main_cause
 from gossamer.runtime.performance.costs import RunCosts
-from gossamer.stored.journals import open_verdict
+from gossamer.stored.runs import open_verdict
 
 
 class Verdict(BaseModel):

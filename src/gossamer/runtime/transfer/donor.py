@@ -40,8 +40,7 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.comm.transfers import announced
 from gossamer.errors import ConfigError, EncodingError, OutOfSync, PayloadCorrupt, RunFailed
 from gossamer.notices import notify

@@ -24,9 +24,8 @@ from torch import Tensor
 from gossamer.comm.context import Context
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.state import kept_from
-from gossamer.comm.tags import Tag
 from gossamer.comm.tasks import in_background
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.comm.transfers import announced
 from gossamer.decoupled.letters import NOTHING
 from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, PeerLost, TimedOut

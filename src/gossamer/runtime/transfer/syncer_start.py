@@ -23,9 +23,9 @@ from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.messages import Message, Metadata, NoWeights, Weights
-from gossamer.decoupled.storage.log_index import Stamp
 from gossamer.decoupled.storage.pending_weights import PendingWeights
 from gossamer.decoupled.storage.share import SyncerShare
+from gossamer.decoupled.storage.update_log import Stamp
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.decoupled.updates.recovery import GlobalWeights, after_update
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut

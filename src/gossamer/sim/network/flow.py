@@ -4,8 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import PAYLOAD, Traffic
+from gossamer.comm.traffic import PAYLOAD, Tag, Traffic
 from gossamer.errors import (
     CollectiveFailed,
     CommError,

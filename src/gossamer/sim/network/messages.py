@@ -14,8 +14,7 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.comm.traffic import CONTROL, PAYLOAD, Tag, Traffic
 from gossamer.core.tensors.values import is_finite
 from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, PeerLost
 from gossamer.runtime.messaging.mailbox import Incoming, Mailbox

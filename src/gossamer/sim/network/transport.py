@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.tags import RENEWAL, Tag
+from gossamer.comm.traffic import RENEWAL, Tag
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.decoupled.messages import Remainder
 from gossamer.errors import CommError

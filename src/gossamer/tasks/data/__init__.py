@@ -1,8 +1,8 @@
 """Reading data files, and dividing their samples among workers.
 
-- `folders`, `formats`, `streams`, `tables`: which files are read, what they are, their bytes, rows.
-- `documents`, `rows`, `messages`, `corpus`: the texts or conversations in them.
-- `tokenizer`, `long_texts`, `chat`, `answers`, `token_files`: their tokens, and the token cache.
+- `files`, `tables`: which files are read, their bytes, and their rows.
+- `documents`, `corpus`: the texts or conversations in them.
+- `tokenizer`, `chat`, `token_files`: their tokens, and the token cache.
 - `sequences`: shards, held-out blocks and epochs of bytes or tokens; `packing`: of examples.
 - `image_files`, `partition`: IDX and CIFAR-10 files; i.i.d. and Dirichlet splits.
 

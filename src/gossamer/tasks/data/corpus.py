@@ -11,10 +11,16 @@ from typing import IO
 
 from gossamer.core.files.text_files import decode
 from gossamer.errors import ConfigError, nearest
-from gossamer.tasks.data.documents import Document, advice_for_columns
-from gossamer.tasks.data.formats import SUFFIXES, Format, format_of, suffix_of
-from gossamer.tasks.data.rows import RowReader
-from gossamer.tasks.data.streams import open_text, reading, with_newlines
+from gossamer.tasks.data.documents import Document, RowReader, advice_for_columns
+from gossamer.tasks.data.files import (
+    SUFFIXES,
+    Format,
+    format_of,
+    open_text,
+    reading,
+    suffix_of,
+    with_newlines,
+)
 from gossamer.tasks.data.tables import arrow_rows, csv_rows, json_rows, parquet_rows
 from gossamer.tasks.data.tokenizer import library
 

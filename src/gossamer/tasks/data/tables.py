@@ -17,8 +17,7 @@ from typing import IO, Any
 from gossamer.core.checks import RECORD_LINES_MAX, RECORD_MAX, NestedTooDeeply
 from gossamer.core.files.text_files import decode
 from gossamer.errors import nearest
-from gossamer.tasks.data.documents import advice_for_columns, too_long
-from gossamer.tasks.data.rows import RowReader
+from gossamer.tasks.data.documents import RowReader, advice_for_columns, too_long
 from gossamer.tasks.data.tokenizer import library
 
 Rows = Iterator[tuple[dict[str, Any], str]]

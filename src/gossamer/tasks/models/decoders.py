@@ -1,12 +1,14 @@
 """Causal language models by name or file: Gossamer's own Llama, and those of Hugging Face.
 
-Both are written in the format of `transformers`. Gossamer's own does not need that library.
+Both are written in the format of `transformers`. Gossamer's own does not need that library. An
+exported model also names the tokens at which it stops generating.
 """
 
 import json
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
 from textwrap import shorten
@@ -21,14 +23,34 @@ from gossamer.core.checks import check_model_size
 from gossamer.core.files.text_files import read_json_table
 from gossamer.errors import ConfigError
 from gossamer.printing import without_transformers_bars
+from gossamer.tasks.data.chat import ChatTemplate
 from gossamer.tasks.data.tokenizer import Tokenizer, library
 from gossamer.tasks.models.llama import Llama, LlamaShape
 from gossamer.tasks.models.portable import edited, make_portable
-from gossamer.tasks.models.stop_tokens import GENERATION, add_stop_tokens
 
+GENERATION = "generation_config.json"
 CONFIG = "config.json"
 WEIGHTS = "model.safetensors"
 _BALANCE_WEIGHTS = ("router_aux_loss_coef", "aux_loss_coef")
+
+
+def add_stop_tokens(folder: Path, tokenizer: Tokenizer) -> list[int]:
+    """Let the model in a folder also stop where texts and answers end; return the added tokens.
+
+    This does not depend on the data: an export has none, and texts may be rendered conversations.
+    """
+    ends = [tokenizer.end]
+    with suppress(ConfigError):  # without a usable template no conversation was trained on
+        ends.append(ChatTemplate(tokenizer).end)
+    with edited(folder / GENERATION) as settings:
+        given = settings.get("eos_token_id")
+        stops = [given] if isinstance(given, int) else list(given or ())
+        added = [token for token in dict.fromkeys(ends) if token not in stops]
+        if added:
+            stops += added
+            settings["eos_token_id"] = stops if len(stops) > 1 else stops[0]
+            settings.pop("_from_model_config", None)  # with it, config.json may take precedence
+    return added
 
 
 class Decoder(ABC):

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.comm.segments import EQUAL_WORK
+from gossamer.comm.all_reduce.segments import EQUAL_WORK
 from gossamer.errors import GossamerError
 from gossamer.notices import notify
 from gossamer.runtime.progress import Progress

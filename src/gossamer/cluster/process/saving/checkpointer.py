@@ -34,7 +34,7 @@ from gossamer.cluster.process.saving.saver import LACKS_LAST, LastCheckpoint, Sa
 from gossamer.cluster.process.saving.shutdown import Leaving, Shutdown
 from gossamer.cluster.process.saving.state_copies import StateCopySender
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.notices import notify, notify_once
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.membership.checkpoint_plan import (

@@ -20,7 +20,7 @@ from gossamer.cluster.process.syncers.syncer import SyncerProcess
 from gossamer.cluster.process.syncers.syncer_model import NoModel, replica_of
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
-from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.decoupled.anchored_average import Anchored
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.runtime.membership.spec import Moments, SharedSettings
