@@ -6,7 +6,7 @@ GossamerError
 │   ├── NotOwner                  a URL belongs to another run
 │   │   └── CoordinatorReplaced   or to a later coordinator of this one
 │   ├── ForeignPeer               a server lacks this run's keys (cluster.net.tls_diagnosis)
-│   ├── NoModel                   a folder has no whole model (cluster.storage.selection)
+│   ├── NoModel                   a folder has no whole model (cluster.model.selection)
 │   └── JoinRefused               a coordinator refuses a process (cluster.coordinator.client)
 ├── CheckpointError               a checkpoint is missing, damaged or of another run
 │   └── UnknownVersion            a file that another release wrote; also a ConfigError

@@ -29,7 +29,7 @@ FUNCTION_LINES_MAX = 70
 LONG_FUNCTIONS: dict[str, str] = {}
 # "file.py:function": why it may catch everything.
 BROAD_HANDLERS = {
-    "cluster/model/program_model.py:_rebuilt_shapes": "a user's constructor must not cost the model",
+    "cluster/model/program_model.py:_rebuilt_shapes": "a constructor must not cost the model",
     "program/loaders/comparison.py:sample_or_warn": "a comparison must end no program",
     "program/loop_exit.py:at_exit": "Python would print the error, and exit with 0",
     "core/tracking.py:_follow": "whatever a tracker raises is no reason to stop training",

@@ -15,11 +15,12 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.server import Coordinator
-from gossamer.cluster.export import export_averaged, worker_folder
+from gossamer.cluster.export import export_averaged
 from gossamer.cluster.model.results import write_final, write_summary
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.comm.context import MethodState
+from gossamer.core.files.run_files import worker_folder
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import load_recipe

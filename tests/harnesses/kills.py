@@ -21,11 +21,10 @@ from gossamer.cluster.checkpoints.checkpoint import OWNER
 from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.export import syncer_folder, worker_folder
 from gossamer.cluster.record.tape import TAPE
 from gossamer.core.files.checkpoint_folders import LOCK
 from gossamer.core.files.metrics_file import METRICS
-from gossamer.core.files.run_files import NEEDS, RESERVED
+from gossamer.core.files.run_files import NEEDS, RESERVED, syncer_folder, worker_folder
 from harnesses.polling import wait_until
 from harnesses.processes import Cluster, Process
 

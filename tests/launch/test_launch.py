@@ -22,12 +22,13 @@ from gossamer.cli.launch import _as_launched
 from gossamer.cli.processes import _coordinated, prepare_process, run_process
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
 from gossamer.cluster.coordinator.server import Coordinator
-from gossamer.cluster.export import export_averaged, worker_folder
+from gossamer.cluster.export import export_averaged
 from gossamer.cluster.job import Job
 from gossamer.cluster.model.results import write_final
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.comm.context import MethodState
+from gossamer.core.files.run_files import worker_folder
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.recipe_session import LaunchPlan, RecipeSession

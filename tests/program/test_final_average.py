@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.export import worker_folder
 from gossamer.cluster.model.averaging import read_vectors
 from gossamer.comm.context import Context
 from gossamer.comm.traffic import STATE_KINDS, Tag
+from gossamer.core.files.run_files import worker_folder
 from gossamer.errors import LinkFailed, RunFailed
 from gossamer.methods import Method, build_method
 from gossamer.runtime.context import WorkerContext

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.optim.swa_utils import update_bn
 
 import gossamer as gm
-from gossamer.cluster.export import worker_folder
 from gossamer.cluster.model.results import write_final, write_summary
+from gossamer.core.files.run_files import worker_folder
 from gossamer.deployment import job_of
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.exporting import export_run

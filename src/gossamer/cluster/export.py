@@ -8,8 +8,6 @@ from gossamer.cluster.model.averaging import VECTORS, read_average
 from gossamer.cluster.model.selection import select_models
 from gossamer.cluster.model.writing import save_model
 from gossamer.core.files.checkpoint_folders import is_empty
-from gossamer.core.files.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
-from gossamer.core.files.run_files import worker_folder as worker_folder  # noqa: PLC0414
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.training.engine import Engine

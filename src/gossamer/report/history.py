@@ -1,4 +1,4 @@
-"""A run's history as its coordinator keeps it (`cluster.coordinator.monitoring.history`), for reports.
+"""The coordinator's history of a run (`cluster.coordinator.monitoring.history`), for reports.
 
 The coordinator has summed the sites up with `RunFold`. Its curves are thinned one by one, so they
 cannot be folded again: this module only arranges them.

@@ -8,7 +8,7 @@ VERSION = 7
 
 _KEEPALIVE_S = 3.5  # of training loops of one's own, which could not set it
 
-# Version 2 adds the run's history (`cluster.coordinator.monitoring.history`), and changes nothing else.
+# Version 2 adds only the run's history (`cluster.coordinator.monitoring.history`).
 _TO_VERSION_2 = """
 CREATE TABLE history (
     id INTEGER PRIMARY KEY,

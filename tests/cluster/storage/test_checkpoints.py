@@ -15,12 +15,13 @@ import torch
 from gossamer.cluster.checkpoints.syncer import SyncerCheckpoints, SyncerRounds
 from gossamer.cluster.checkpoints.tensor_file import write_tensors
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
-from gossamer.cluster.export import export_averaged, syncer_folder, worker_folder
+from gossamer.cluster.export import export_averaged
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.comm.state import shared_tensors
 from gossamer.core.files.checkpoint_folders import FolderLock, read_sealed
+from gossamer.core.files.run_files import syncer_folder, worker_folder
 from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync

@@ -15,12 +15,12 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from gossamer.cluster import export
 from gossamer.cluster.checkpoints import host_copies, tensor_file
 from gossamer.cluster.checkpoints.checkpoint import Snapshot
 from gossamer.cluster.checkpoints.host_copies import HostCopies
 from gossamer.cluster.checkpoints.tensor_file import CLOSES, TemporaryTensors
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
+from gossamer.cluster.model import writing
 from gossamer.cluster.model.results import read_final, write_final
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.comm.manifest import Item, Writing, parts_of, round_as_sent_
@@ -303,7 +303,7 @@ def test_a_model_is_written_by_its_ranks(tmp_path: Path, sites: Sites, gathers: 
     model = nn.Sequential(nn.Linear(5, 7), nn.BatchNorm1d(7))
     state = {name: by_rows(sites[3][0], value) for name, value in model.state_dict().items()}
     gathers.clear()
-    export.save_model(tmp_path / "model", model, state)
+    writing.save_model(tmp_path / "model", model, state)
     assert gathers == []
     assert_equal(load_file(tmp_path / "model/model.safetensors"), model.state_dict())
 
@@ -322,8 +322,8 @@ def test_a_transformers_model_is_gathered_file_by_file(
     )
     model = transformers.LlamaForCausalLM(config)
     state = {name: by_rows(sites[3][0], value) for name, value in model.state_dict().items()}
-    monkeypatch.setattr(export, "_FILE_BYTES_MIN", 0)
-    export.save_model(tmp_path / "model", model, state)
+    monkeypatch.setattr(writing, "_FILE_BYTES_MIN", 0)
+    writing.save_model(tmp_path / "model", model, state)
     index = json.loads((tmp_path / "model/model.safetensors.index.json").read_text())
     assert len(set(index["weight_map"].values())) == 4  # embedding, two layers, norm
     loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model")
@@ -349,7 +349,7 @@ def test_the_frozen_matrices_below_adapters_are_not_gathered(tmp_path: Path, sit
     model = PeftModel()
     expected = model.state_dict()
     state = {name: by_rows(sites[2][0], value) for name, value in expected.items()}
-    export.save_model(tmp_path / "model", model, state)
+    writing.save_model(tmp_path / "model", model, state)
     del expected["base.weight"]
     assert_equal(model.given, expected)
     assert not any(isinstance(tensor, ShardedTensor) for tensor in model.given.values())

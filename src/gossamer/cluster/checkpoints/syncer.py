@@ -6,6 +6,7 @@ its two checkpoints share no file. One of several syncers that divide the fragme
 own, and takes only those from a checkpoint of the whole model.
 
 The merges for rollbacks are hard links, named by rounds (`SyncerRounds`).
+
 A syncer has no rounds, and each learner its own. A merge is kept for a round when a learner has
 completed that round and none the next. So it is at least as new as the checkpoints of the learners
 that it names. Those of slower learners would have later merges in them, and are not used.

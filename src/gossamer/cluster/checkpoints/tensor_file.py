@@ -53,7 +53,7 @@ from gossamer.training.sharding.crc import PartialCrc, crc32, own_pieces
 Located = Sequence[tuple[int, ShardedTensor]]
 """Tensors with their offsets in a file, ascending."""
 
-UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file would look like a hang
+_UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file would look like a hang
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 _ALIGNMENT = 8
 
@@ -70,14 +70,14 @@ class _Part(NamedTuple):
     pieces: Iterable[tuple[int, memoryview]]
 
 
-def sync_unless_removed(file: IO[bytes]) -> None:
+def _sync_unless_removed(file: IO[bytes]) -> None:
     """Wait until the disk has what was written. Raises `OSError` if the file was removed."""
     Path(file.name).stat()
     file.flush()
     os.fsync(file.fileno())
 
 
-def write_shards(path: Path, tensors: Located) -> list[int]:
+def _write_shards(path: Path, tensors: Located) -> list[int]:
     """Write tensors to a file that has its final size, and wait until the disk has them.
 
     Returns the CRC-32 of each. Raises `OSError`.
@@ -91,7 +91,7 @@ def write_shards(path: Path, tensors: Located) -> list[int]:
     return [reduce(xor, of_tensor) for of_tensor in zip(*shares, strict=True)]
 
 
-def read_shards(path: Path, tensors: Located) -> None:
+def _read_shards(path: Path, tensors: Located) -> None:
     """Overwrite tensors with the values in a file. Raises `OSError`."""
     group, name = tensors[0][1].group, str(path.absolute())
     blind = _blind_ranks(group, name, "rb")
@@ -155,8 +155,8 @@ def _write_parts(name: str, parts: Iterable[_Part]) -> list[int]:
                     file.flush()
                 crc.add(within, piece)
                 unsynced += len(piece)
-                if unsynced >= UNSYNCED_BYTES_MAX:
-                    sync_unless_removed(file)
+                if unsynced >= _UNSYNCED_BYTES_MAX:
+                    _sync_unless_removed(file)
                     unsynced = 0
             shares.append(crc.of_whole(part.num_bytes))
         os.fsync(file.fileno())
@@ -266,8 +266,8 @@ def write_with_checksums(
             for piece in host_pieces(values(name) if values and tensor.is_meta else tensor):
                 checksums[name] = zlib.crc32(piece, checksums[name])
                 unsynced += file.write(piece)
-                if unsynced >= UNSYNCED_BYTES_MAX:
-                    sync_unless_removed(file)
+                if unsynced >= _UNSYNCED_BYTES_MAX:
+                    _sync_unless_removed(file)
                     unsynced = 0
                 beat()
         if sharded:
@@ -275,9 +275,9 @@ def write_with_checksums(
         file.flush()
         os.fsync(file.fileno())
     if sharded:
-        checksums.update(zip(sharded, write_shards(path, list(sharded.values())), strict=True))
+        checksums.update(zip(sharded, _write_shards(path, list(sharded.values())), strict=True))
     pieces = [(_num_bytes(tensor), checksums[name]) for name, tensor in ordered.items()]
-    return Checksums(file_checksum(header, pieces), checksums)
+    return Checksums(_file_checksum(header, pieces), checksums)
 
 
 def _num_bytes(tensor: Tensor) -> int:
@@ -300,7 +300,7 @@ def _header_of(tensors: Mapping[str, Tensor]) -> bytes:
     return len(text).to_bytes(8, "little") + text
 
 
-def file_checksum(header: bytes, tensors: Iterable[tuple[int, int]]) -> int:
+def _file_checksum(header: bytes, tensors: Iterable[tuple[int, int]]) -> int:
     """Return a file's CRC-32 from its header, and the size and CRC-32 of each tensor in turn."""
     crc = PartialCrc()
     crc.add(0, header)
@@ -324,7 +324,7 @@ def read_into(stored: StoredTensors, targets: Mapping[str, Tensor]) -> None:
             stored.read_into(name, target)
     if sharded:
         with stored.opened():
-            read_shards(stored.path, list(sharded.values()))
+            _read_shards(stored.path, list(sharded.values()))
     for name in sharded:
         stored.check(name, targets[name])
 
@@ -459,7 +459,7 @@ class CheckedTensors(StoredTensors):
         for name in sorted(self, key=self.offset):
             shape, dtype = self.form(name)
             pieces.append((shape.numel() * dtype.itemsize, self._checksums[name]))
-        return file_checksum(header, pieces)
+        return _file_checksum(header, pieces)
 
     def check(self, name: str, values: Tensor) -> None:
         if self._checksums and crc32(values) != self._checksums[name]:

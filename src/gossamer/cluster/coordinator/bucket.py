@@ -2,8 +2,8 @@
 
 URL/coordinator/state.json        the stored state, soon after each change
 URL/coordinator/store.sqlite      the history too, as often as that is cheap
-URL/coordinator/states/           see `storage.state_copies`
-URL/owner.json                    see `storage.owner`
+URL/coordinator/states/           see `cluster.checkpoints.state_copies`
+URL/owner.json                    see `cluster.bucket.owner`
 URL/rollbacks.json                for exports
 
 Workers that know more than the copy restore the membership, as after any lost store. They cannot

@@ -166,7 +166,7 @@ class Client:
     Args:
         address: HOST:PORT of the coordinator.
         credentials: this process's certificate; None only for a loopback address.
-        keepalive_s: the run's; a connection without an answer is replaced, see `net.silence`.
+        keepalive_s: the run's; a connection without an answer is replaced (`net.keepalive`).
         gives_up_s: seconds after which the caller gives up, if sooner than `AWAY_PATIENCE_S`; for
             the log.
         proxy: the URL of an HTTP proxy to connect through.

@@ -1,4 +1,4 @@
-"""The coordinator's knowledge of certificates: which are revoked, and when the others expire."""
+"""The coordinator's knowledge of certificates: whose they are, and which are revoked or expire."""
 
 from collections.abc import Mapping
 from datetime import datetime

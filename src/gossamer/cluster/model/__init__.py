@@ -7,6 +7,6 @@
   format, and `output_lock` orders the sites that share a Trainer's folder.
 - `mirror` fetches the model from the sites or the bucket, and `best_copy` that of the best round.
 
-The steps that lead to these files are in `cluster.process.ending.ending`; `cluster.export` has the
+The steps that lead to these files are in `cluster.process.ending`; `cluster.export` has the
 public function.
 """

@@ -22,7 +22,7 @@ _DRAWN_SHARE_MAX = 0.1  # of a model's values
 _DEFAULT = "default"  # PEFT's name of an unnamed adapter
 
 
-def lacked_by_files(model: Any) -> list[Tensor]:
+def _lacked_by_files(model: Any) -> list[Tensor]:
     """Return the parameters that a model's files lack, or have in other shapes.
 
     The result is empty unless safetensors files are found that have most of the model's values, as
@@ -130,7 +130,7 @@ def not_in_base_files(model: nn.Module) -> list[str]:
         if not is_of_adapter(model, name) and "original_module" not in name.split(".")
     }
     base = next((own for own in model.modules() if is_instance(own, "PreTrainedModel")), None)
-    drawn = set(lacked_by_files(base) if unmarked else ())
+    drawn = set(_lacked_by_files(base) if unmarked else ())
     # The marks also show a layer that the program has replaced. A large part from another library
     # has none, so they count only if other tensors have them, and few lack them.
     plain = [own for own in unmarked.values() if type(own) is nn.Parameter]

@@ -87,7 +87,7 @@ def piece_bytes(file_bytes: int) -> int:
     return BLOCK_BYTES * max(1, -(-file_bytes // (BLOCK_BYTES * _PIECES_MAX)))
 
 
-def checksums_of(read_block: Callable[[int], bytes], file_bytes: int) -> list[str]:
+def _checksums_of(read_block: Callable[[int], bytes], file_bytes: int) -> list[str]:
     """Return the checksums of a file's pieces, given what reads the block at an offset."""
     size = piece_bytes(file_bytes)
     checksums = []
@@ -144,7 +144,7 @@ class ModelFiles:
                 if other.startswith(ROUND_PREFIX):
                     self._files[other].close()
         size = sum(size for _, _, size in self._ranges[name])
-        return json.dumps([size, checksums_of(partial(self._read, name), size)]).encode()
+        return json.dumps([size, _checksums_of(partial(self._read, name), size)]).encode()
 
     def _verified_label(self, name: str) -> dict[str, Any]:
         label, file = self._files[name.replace(WorkerCheckpoints.file, STATE)], self._files[name]
@@ -399,7 +399,7 @@ class SiteMirror(Mirror):
             with suppress(OSError), path.open("rb") as file:
                 if path.stat().st_size == size:
                     read_block = partial(os.pread, file.fileno(), BLOCK_BYTES)
-                    self._by_content[tuple(checksums_of(read_block, size))] = path
+                    self._by_content[tuple(_checksums_of(read_block, size))] = path
                     return
 
     def _check(self, checkpoint: Path) -> None:

@@ -35,7 +35,7 @@ def has_values(file: StoredTensors, name: str, values: Tensor) -> bool:
     return _stored_bytes(file, name, places) == _own_bytes(values, places, dtype)
 
 
-def split_into(
+def _split_into(
     parts: Iterable[tuple[StoredTensors, str]], tensors: Mapping[str, Tensor]
 ) -> set[str]:
     """Return the names of the tensors that begin as one stored part does, and end as one does."""
@@ -140,7 +140,7 @@ def _missing_from(
     if num_stored == sum(tensor.numel() for tensor in unfound.values()):
         return []
     wanted = {name: tensor for name, tensor in unfound.items() if name in required}
-    split = split_into(parts, wanted)
+    split = _split_into(parts, wanted)
     if sum(wanted[name].numel() for name in split) > num_stored:  # a middle part is left out
         return list(wanted)
     return [name for name in wanted if name not in split]

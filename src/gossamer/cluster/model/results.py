@@ -106,7 +106,7 @@ class ModelIndex(NamedTuple):
         return sorted({file for file, _ in (*self.parameters.values(), *self.kept.values())})
 
 
-def read_place(model: Path, place: Place) -> Tensor:
+def _read_place(model: Path, place: Place) -> Tensor:
     """Return the tensor at a place in a model's folder. Raises `CheckpointError`."""
     file, name = place
     stored = StoredTensors(model / file)
@@ -220,7 +220,7 @@ def saved_parameters(path: Path, replica: Replica) -> dict[str, Callable[[], Ten
 
     def read(slot: Slot) -> Tensor:
         if places:
-            return read_place(model, places[slot.name]).view(-1).to(replica.parameters.dtype)
+            return _read_place(model, places[slot.name]).view(-1).to(replica.parameters.dtype)
         values = torch.empty(slot.numel, dtype=replica.parameters.dtype, device="cpu")
         with stored.opened() as file:
             read_values(file, stored.offset("parameters") + slot.offset * values.itemsize, values)
@@ -244,7 +244,7 @@ def read_final(path: Path, replica: Replica) -> None:
     read_into(stored, targets)
     kept = kept_from(stored, replica)
     for name, place in index.kept.items():
-        kept |= kept_from({f"kept.{name}": read_place(model, place)}, replica)
+        kept |= kept_from({f"kept.{name}": _read_place(model, place)}, replica)
     replica.kept = kept or replica.kept
 
 
@@ -252,7 +252,7 @@ def _read_parameters(model: Path, index: ModelIndex, replica: Replica) -> None:
     if index.parameters.keys() != set(replica.layout.names):
         raise CheckpointError(f"{model} is another model")
     for slot in replica.layout.slots:
-        values = read_place(model, index.parameters[slot.name]).view(-1)
+        values = _read_place(model, index.parameters[slot.name]).view(-1)
         if len(values) != slot.numel:
             raise CheckpointError(f"{model} is another model")
         replica.parameters[slot.offset : slot.end].copy_(values.to(replica.parameters.dtype))

@@ -63,7 +63,7 @@ class SavedModel:
         failure: why the worker considers its result spoilt.
         data_weights: the shares of all workers' own data by then, if the run has any.
         is_anchored: it is a learner's checkpoint that goes with the others' of any round.
-        is_revised: its program has changed the weights after its loop; see `revised_model`.
+        is_revised: its program has changed the weights after its loop; see `write_revised`.
     """
 
     worker: int

@@ -2,7 +2,7 @@
 
 A peer is known by its name, `coordinator`, `relay`, `worker-<i>` or `syncer-<i>`: its
 certificate's common name and an alternative name. Clients verify that rather than an address, so a
-worker may move, and the holder of another worker's certificate cannot impersonate it. `revocations`
+worker may move, and the holder of another worker's certificate cannot impersonate it. `validity`
 explains how a name's earlier certificates are distinguished from its current one.
 """
 
@@ -516,7 +516,7 @@ class Credentials:
 
 @dataclass(frozen=True)
 class Identity:
-    """The name, the edition (see `revocations`) and the time of expiry in a certificate."""
+    """The name, the edition (see `validity`) and the time of expiry in a certificate."""
 
     name: str
     edition: int

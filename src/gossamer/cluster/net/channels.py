@@ -1,6 +1,6 @@
 """gRPC channels and servers, with every timeout derived from the keepalive; see `keepalive`.
 
-The handlers of a server without certificates answer only its own user (`OwnCalls`).
+The handlers of a server without certificates answer only its own user (`_OwnCalls`).
 """
 
 import asyncio
@@ -32,7 +32,7 @@ _UNWIND_TURNS = 16  # of the event loop, in which a cancelled handler has ended
 _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
 
 
-class OwnCalls(grpc.GenericRpcHandler):
+class _OwnCalls(grpc.GenericRpcHandler):
     """Wraps the `handlers` of the server at `address`; they are coroutines."""
 
     def __init__(self, handlers: grpc.GenericRpcHandler, address: Endpoint) -> None:
@@ -192,7 +192,7 @@ def new_server(
         port = 0
     if port == 0:
         raise ConfigError(f"cannot listen at {listen}; is it an address of this machine, and free?")
-    guarded = OwnCalls(handlers, (host, port)) if credentials is None else handlers
+    guarded = _OwnCalls(handlers, (host, port)) if credentials is None else handlers
     server.add_generic_rpc_handlers((guarded,))
     watch_silence(server, mark, rule)
     return server, join_address(host, port)

@@ -96,7 +96,7 @@ class Keepalive:
         self.doubles_next_attempt = False
 
 
-def delay_of(round_trip_s: float) -> float:
+def _delay_of(round_trip_s: float) -> float:
     """Return the delay to expect on a connection with this round trip.
 
     A full queue drops a packet several times in a row, and TCP doubles its wait after each loss.
@@ -223,7 +223,7 @@ class _Connection:
             silent_s = min(silent_s, reading.no_ack_s)
         if now_s - silent_s > self.heard_at_s + _TICKS_S:
             self.heard_at_s = now_s - silent_s
-            delay_s = delay_of(reading.round_trip_s)
+            delay_s = _delay_of(reading.round_trip_s)
             if reading.has_data and not (self.rule.carries_payload or has_slept):
                 delay_s = max(delay_s, self.silent_s - self.rule.ping_after_s)
             self.keepalive.note_delay(delay_s, now_s)

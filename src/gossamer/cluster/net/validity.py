@@ -1,6 +1,7 @@
 """When a certificate is no longer valid: it was revoked, or it has expired.
 
 A file lists the revoked ones.
+
 Each certificate of a name belongs to an *edition*: 0, until the name is revoked for the first time.
 Revoking begins a higher edition, and all certificates of lower ones are refused. So the lost
 certificate need not be at hand, renewed copies of it are refused too, and two lists merge by their

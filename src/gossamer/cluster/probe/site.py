@@ -38,7 +38,7 @@ from gossamer.comm.traffic import CONTROL, Tag
 from gossamer.core.checks import PROBED_SITES_MAX
 from gossamer.errors import CommError, ConfigError, RunFailed
 
-NO_PARTNER = -1
+_NO_PARTNER = -1
 WORKERS_MAX = PROBED_SITES_MAX
 PATIENCE_S = 600.0  # for sites to come, and for worker 0 to be there
 _TURN_S = LONGEST_S + 30.0  # for all pairs of a turn to be done, or to have failed
@@ -58,10 +58,10 @@ def turns(num_workers: int) -> list[list[int]]:
     ring = list(range(size))
     found = []
     for _ in range(size - 1):
-        partners = [NO_PARTNER] * size
+        partners = [_NO_PARTNER] * size
         for first, second in zip(ring[: size // 2], reversed(ring[size // 2 :]), strict=True):
             partners[first], partners[second] = second, first
-        found.append([p if p < num_workers else NO_PARTNER for p in partners[:num_workers]])
+        found.append([p if p < num_workers else _NO_PARTNER for p in partners[:num_workers]])
         ring = [ring[0], ring[-1], *ring[1:-1]]
     return found
 
@@ -69,18 +69,18 @@ def turns(num_workers: int) -> list[list[int]]:
 def star(num_workers: int) -> list[list[int]]:
     """Return turns as `turns` does, in which worker 0 meets each other one, and no others meet."""
     workers = range(num_workers)
-    return [[{0: i, i: 0}.get(worker, NO_PARTNER) for worker in workers] for i in workers[1:]]
+    return [[{0: i, i: 0}.get(worker, _NO_PARTNER) for worker in workers] for i in workers[1:]]
 
 
 def schedule_of(num_workers: int, relayed: Collection[frozenset[int]]) -> list[list[int]]:
     """Return turns as `turns` does, in which a relayed pair has the link of worker 0 to itself."""
     schedule = [
-        [NO_PARTNER if frozenset((i, j)) in relayed else j for i, j in enumerate(partners)]
+        [_NO_PARTNER if frozenset((i, j)) in relayed else j for i, j in enumerate(partners)]
         for partners in turns(num_workers)
     ]
-    schedule = [partners for partners in schedule if set(partners) != {NO_PARTNER}]
+    schedule = [partners for partners in schedule if set(partners) != {_NO_PARTNER}]
     for first, second in sorted(map(sorted, relayed)):
-        schedule.append([NO_PARTNER] * num_workers)
+        schedule.append([_NO_PARTNER] * num_workers)
         schedule[-1][first], schedule[-1][second] = second, first
     return schedule
 
@@ -242,7 +242,7 @@ class Probe:
         return {
             (i, partner): found
             for i, (partner, found) in enumerate(zip(partners, reports, strict=True))
-            if partner != NO_PARTNER and found is not None
+            if partner != _NO_PARTNER and found is not None
         }
 
     async def _report(self, worker: int, turn: int) -> Finding | None:
@@ -333,9 +333,9 @@ class Probe:
             if not partners:
                 return
             partner = partners[self.worker] if len(partners) == num_workers else self.worker
-            if partner == self.worker or not NO_PARTNER <= partner < num_workers:
+            if partner == self.worker or not _NO_PARTNER <= partner < num_workers:
                 raise RunFailed(f"worker 0 names {partners} as partners, which makes no sense")
-            if partner != NO_PARTNER:
+            if partner != _NO_PARTNER:
                 self._notify(f"measuring the path to worker {partner}")
             found = await self._measure(turn, partner)
             self._send(0, "report", turn, _as_bytes(_FINDING.dump_json(found).decode()))
@@ -357,7 +357,7 @@ class Probe:
 
     async def _measure(self, turn: int, partner: int) -> Finding | None:
         """Return the path to the partner; None where nothing, or not all, gets through."""
-        if partner != NO_PARTNER:
+        if partner != _NO_PARTNER:
             with contextlib.suppress(CommError, TimeoutError):
                 async with asyncio.timeout(LONGEST_S):
                     return await measure_path(

@@ -38,7 +38,7 @@ from gossamer.errors import PayloadCorrupt
 from gossamer.runtime.messaging.transport import Transport
 
 _PINGS = 5
-FIRST_BYTES = 1 << 16
+_FIRST_BYTES = 1 << 16
 _BYTES_MAX = 1 << 26
 _GROWTH_MAX = 16.0
 _STEPS = 1000  # messages of one kind in a measurement, at most
@@ -105,9 +105,9 @@ async def measure_link(
 
 
 def noise(num_bytes: int) -> Tensor:
-    """Return a multiple of `FIRST_BYTES` bytes; links that compress would be too fast for zeros."""
-    block = torch.randint(0, 256, (FIRST_BYTES,), dtype=torch.uint8, device="cpu")
-    return block.repeat(num_bytes // FIRST_BYTES)
+    """Return a multiple of `_FIRST_BYTES` bytes; links that compress would be too fast for zeros."""
+    block = torch.randint(0, 256, (_FIRST_BYTES,), dtype=torch.uint8, device="cpu")
+    return block.repeat(num_bytes // _FIRST_BYTES)
 
 
 async def _ping(transport: Transport, peer: int, first: int) -> float:
@@ -135,7 +135,7 @@ async def _send(transport: Transport, peer: int, first: int, seconds: float) -> 
     of a transfer and its slow start.
     """
     loop = asyncio.get_running_loop()
-    size = FIRST_BYTES
+    size = _FIRST_BYTES
     step = first
     earlier = (0, 0.0)
     while True:
@@ -148,7 +148,7 @@ async def _send(transport: Transport, peer: int, first: int, seconds: float) -> 
             break
         earlier = (size, took_s)
         growth = min(max(1.25 * seconds / took_s, 2.0), _GROWTH_MAX)
-        size = min(round(size * growth / FIRST_BYTES) * FIRST_BYTES, _BYTES_MAX)
+        size = min(round(size * growth / _FIRST_BYTES) * _FIRST_BYTES, _BYTES_MAX)
     await transport.send(peer, Tag("bulk", 0, step), payload[:1]).delivered()
     more, longer_s = size - earlier[0], took_s - earlier[1]
     return more / longer_s if longer_s > took_s / 4 else size / took_s
@@ -306,7 +306,7 @@ class _Measurement:
         bytes_before = achieved.num_bytes
         before_s = achieved.seconds
         await asyncio.sleep(max(_STEADY_TRIPS * self._trip_s, self._seconds))
-        while achieved.num_bytes - bytes_before < 2 * FIRST_BYTES or achieved.seconds == before_s:
+        while achieved.num_bytes - bytes_before < 2 * _FIRST_BYTES or achieved.seconds == before_s:
             await asyncio.sleep(_LOOK_S)
         rate = (achieved.num_bytes - bytes_before) / (achieved.seconds - before_s)
         self._tell("rate", rate)
@@ -411,7 +411,7 @@ class _Measurement:
             has_room = len(under_way) < 2 or sum(size for size, _ in under_way) < ahead
             if has_room and sent_bytes < most_bytes and not until():
                 size = min(ahead / _PIECES_AHEAD, _PIECE_BYTES_MAX, most_bytes - sent_bytes)
-                piece = self._noise[: max(round(size), FIRST_BYTES)]
+                piece = self._noise[: max(round(size), _FIRST_BYTES)]
                 transfer = self._transport.send(self._peer, self._tag(kind, part), piece)
                 under_way.append((piece.nbytes, transfer))
                 sent_bytes += piece.nbytes

@@ -20,11 +20,12 @@ process, so a killed process loses none that others depend on.
 The `round_index` of a tag is stored as the difference to the previous tag's, so that all rounds use
 the same keys.
 
-Calls of `Context.compute` are no events: they lie within a turn.
-If the method reads the clock after one, "now" has the microseconds since the turn began. Each part
-names its release, as a resumed run may have another one. Only that release can replay it.
+Calls of `Context.compute` are no events: they lie within a turn. If the method reads the clock
+after one, "now" has the microseconds since the turn began. Each part names its release, as a
+resumed run may have another one. Only that release can replay it.
 
 `Turns` gives a taped method's tasks an order that a replay can repeat.
+
 An event wakes a task, which may wake others. Their *turn* lasts until all of them wait for further
 events, and includes their calls of `Context.compute`, which return in the order of the calls. Only
 then does the next event take effect. So timing decides the order of events and nothing within a

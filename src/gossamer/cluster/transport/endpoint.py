@@ -62,7 +62,7 @@ _AHEAD_LEAST = 16 << 20  # for paths that are not measured yet, or only carry ch
 
 
 class GrpcTransport(Transport, Mail):
-    """One worker's end of the message service; see `gossamer.runtime.messaging.transport` for its rules.
+    """One worker's end of the message service, whose rules are in `runtime.messaging.transport`.
 
     Args:
         worker: this process's peer id.

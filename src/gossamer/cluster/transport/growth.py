@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 CONNECTIONS_MAX = 64  # of one path
 SHORT_S = 0.005  # a shorter round trip limits no connection: 4 MB in this time are 6 Gbit/s
-SLOW_RATE = 2.5e6  # bytes per second, below which a path or link is slow
+_SLOW_RATE = 2.5e6  # bytes per second, below which a path or link is slow
 
 _STEPS_OF_FOUR_UNTIL = 16  # connections; from there on they double
 _GAIN_LEAST = 0.25  # of the rate; a smaller rise may be noise
@@ -165,7 +165,7 @@ class ConnectionSearch:
         if self._sample_s < needed_s or self._sample_bytes < _SAMPLE_BYTES_LEAST:
             return
         self._rate = self._sample_bytes / self._sample_s
-        is_link_full = self._rate < SLOW_RATE and has_queue()
+        is_link_full = self._rate < _SLOW_RATE and has_queue()
         level = _Level(self.count, self._rate, self._other_bytes / self._sample_s, is_link_full)
         self._sample_bytes = self._other_bytes = 0
         self._sample_s = 0.0
@@ -298,5 +298,5 @@ class PushThreshold:
         elif path.rate is not None and path.is_settled:
             self._factor = 1.0
             self._holds_until = now + _HOLDS_S
-            is_thin = max(path.rate, link_rate) < SLOW_RATE
+            is_thin = max(path.rate, link_rate) < _SLOW_RATE
             self._thin_until = self._holds_until if is_thin else -math.inf

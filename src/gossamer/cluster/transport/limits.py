@@ -24,7 +24,7 @@ class Limits:
         keepalive: seconds after which a transfer without progress has failed, unless the link is
             only slow (`Route.is_slow`).
         chunked_max: bytes of the largest payload that is sent in chunks over gRPC; larger ones take
-            the data path. What is measured of a path moves this size; see `threshold`.
+            the data path. What is measured of a path moves this size; see `PushThreshold`.
     """
 
     payload_max: float = 8 * 2**30

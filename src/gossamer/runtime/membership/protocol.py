@@ -800,7 +800,7 @@ _Metrics = Annotated[tuple[float | None, ...], Field(max_length=METRICS_MAX)]  #
 
 
 class SiteMetrics(FromProcess):
-    """An asynchronous site's metrics for a scheduler; see `cluster.coordinator.requests.scheduler_metrics`."""
+    """An asynchronous site's metrics for a scheduler; see the coordinator's `MetricSeries`."""
 
     scheduler: Annotated[int, Field(ge=0, lt=METRICS_MAX)]  # as in `SchedulerMetric`
     # The new ones, each with the run's step.

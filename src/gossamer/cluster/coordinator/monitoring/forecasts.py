@@ -237,7 +237,7 @@ def _measured_pattern(tallies: Sequence[Tally], steps: float, inner_steps: int) 
     return MergePattern(sites=len(tallies), steps=steps, interval=interval, size=size)
 
 
-def why_incomparable(work: Workload, num_sites: int) -> str | None:
+def _why_incomparable(work: Workload, num_sites: int) -> str | None:
     """Return why the factor on the epochs does not hold for a run's batch; None if it does."""
     batch_growth = num_sites / work.batch_divisor
     if batch_growth > _BATCH_GROWTH_MAX:
@@ -250,7 +250,7 @@ def _epochs_line(
 ) -> str:
     pattern = _measured_pattern(tallies, work.shared_steps, inner_steps)
     batch_growth = pattern.sites / work.batch_divisor
-    reason = why_incomparable(work, pattern.sites) or why_unknown(pattern)
+    reason = _why_incomparable(work, pattern.sites) or why_unknown(pattern)
     if reason:
         return f"one machine's loss may take more epochs; how many is unknown, as {reason}"
     # At worst a larger batch gains nothing, and the run has to make up for its fewer steps.
@@ -325,7 +325,7 @@ class TrialFigures:
             time_s=outlook.total_s,
             alone=TimeAlone(0.0, 0.0, _OWN_DATA) if has_own_data else outlook.alone,
             is_relayed=any(pair.path == "relayed" for record in records for pair in record.pairs),
-            why_no_factor=_OWN_DATA if has_own_data else why_incomparable(work, num_sites),
+            why_no_factor=_OWN_DATA if has_own_data else _why_incomparable(work, num_sites),
         )
         write_atomically(Path(self._file), trial.model_dump_json())
         self._file = None

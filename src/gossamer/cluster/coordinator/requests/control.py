@@ -94,7 +94,7 @@ def _aged(rows: Sequence[Mapping[str, Any]]) -> tuple[Event, ...]:
     )
 
 
-def check_may_stop(context: Any) -> None:
+def _check_may_stop(context: Any) -> None:
     """Refuse a caller without the coordinator's certificate."""
     if common_name_of(context) != COORDINATOR:
         text = "only the coordinator's certificate can stop a run, or roll it back"
@@ -124,7 +124,7 @@ class ControlRequests:
         run = self._run
         if run.credentials and common_name_of(context) not in (COORDINATOR, SITES_NAME):
             if request.worker is None:
-                check_may_stop(context)
+                _check_may_stop(context)
             self._callers.certified(context, request.worker)
         before = set(run.membership.leaving)
         first = drain(run.membership, request.worker, run.clock.now())
@@ -143,7 +143,7 @@ class ControlRequests:
         if request.to_round is None:
             return decide(membership, request, inner_steps)
         if run.credentials is not None:
-            check_may_stop(context)
+            _check_may_stop(context)
         reply = end_wait(membership, request, inner_steps, run.clock.now())
         if reply is None:
             reply = decide(membership, request, inner_steps)  # a refusal stops nothing

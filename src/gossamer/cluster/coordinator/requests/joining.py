@@ -85,7 +85,7 @@ def decided_rollbacks(
     raise EventRefused("rollback", text, permanent=True)
 
 
-def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreRequest) -> None:
+def _check_configuration(own: dict[str, Any], request: JoinRequest | RestoreRequest) -> None:
     """Refuse a worker with another configuration than the run's, and name the first difference."""
     if request.fingerprint == fingerprint(own):
         return
@@ -125,7 +125,7 @@ def check_growth(method: Method | None, membership: Membership, request: JoinReq
             raise EventRefused("identity", str(error), permanent=True) from None
 
 
-def check_form(address: str) -> None:
+def _check_form(address: str) -> None:
     """Refuse what nobody could connect to from anywhere."""
     try:
         host, port = split_address(address)
@@ -139,7 +139,7 @@ def check_form(address: str) -> None:
         )
 
 
-async def check_address(
+async def _check_address(
     address: str, keepalive_s: float, *, has_relay: bool, known: Container[str] = ()
 ) -> bool:
     """Return whether a process can be dialled; without a relay, refuse one that cannot.
@@ -147,7 +147,7 @@ async def check_address(
     Args:
         known: hosts that workers have taken part from, which may be reached again soon.
     """
-    check_form(address)
+    _check_form(address)
     if await dial(address, grown(keepalive_s)) == "accepted":
         return True
     if has_relay:
@@ -160,7 +160,7 @@ async def check_address(
     )
 
 
-def outbound_note(address: str, own_host: str, *, can_be_dialled: bool) -> str | None:
+def _outbound_note(address: str, own_host: str, *, can_be_dialled: bool) -> str | None:
     """Return the note for a process that other machines cannot dial; None for others."""
     if is_launched():  # over SSH that is usual, and the advice names options that it lacks
         return None
@@ -205,7 +205,7 @@ class JoinRequests:
         worker = self._callers.certified(context, request.worker)
         has_relay = run.relaying is not None
         keepalive_s = run.plan.keepalive_s
-        can_be_dialled = await check_address(request.address, keepalive_s, has_relay=has_relay)
+        can_be_dialled = await _check_address(request.address, keepalive_s, has_relay=has_relay)
         reserved = await run.reservations.reserve(request.model_copy(update={"worker": worker}))
         if not can_be_dialled:  # its end would not be seen; its certificate gives it the index
             run.reservations.end(reserved.worker)
@@ -221,13 +221,13 @@ class JoinRequests:
         self._check_configuration(request)
         records = [record for record in run.membership.seats if record.ever_attached]
         known = {split_address(record.address)[0] for record in records}
-        can_be_dialled = await check_address(
+        can_be_dialled = await _check_address(
             request.address,
             run.plan.keepalive_s,
             has_relay=run.relaying is not None,
             known=known,
         )
-        note = outbound_note(request.address, run.listen_host, can_be_dialled=can_be_dialled)
+        note = _outbound_note(request.address, run.listen_host, can_be_dialled=can_be_dialled)
         warnings = [] if note is None else [note]
         self._callers.admit(context, joins=True)  # it may have been revoked meanwhile
         request = request.model_copy(update={"worker": worker})
@@ -296,7 +296,7 @@ class JoinRequests:
             given = json.loads(request.configuration)
             if settings.rounds is None:  # the process has them from a coordinator before this one
                 settings = settings.with_rounds_of(given)
-        check_configuration(settings.configuration, request)
+        _check_configuration(settings.configuration, request)
         if run.settings.rounds is None:
             run.replan(settings)
         run.settings = settings
@@ -307,7 +307,7 @@ class JoinRequests:
         if run.relaying is None or common_name_of(context) != RELAY_NAME:
             text = "a relay needs the certificate that `gossamer certs --relay` makes"
             raise EventRefused("identity", text, permanent=True)
-        check_form(request.address)
+        _check_form(request.address)
         caller = caller_of(context)
         if caller is not None:
             run.gate.note(caller)

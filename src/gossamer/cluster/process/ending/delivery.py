@@ -32,7 +32,7 @@ _QUIET_S = 5.0
 _FAREWELL_S = 3.0  # for telling a coordinator, which may be gone, that the model is unchanged
 
 
-def report_undelivered(text: str) -> None:
+def _report_undelivered(text: str) -> None:
     """Report that the final model has stayed at this site, without ending its program.
 
     The program's own save is still to come, so it is `gossamer start` that fails afterwards. Under
@@ -229,7 +229,7 @@ class Results:
 
         It waits if the run has finished (`summary`) or the coordinator has stopped the worker
         (`is_drained`), but not after a signal. A final model that has not reached the coordinator
-        or the URL is reported by `report_undelivered`.
+        or the URL is reported by `_report_undelivered`.
 
         Args:
             may_revise: the worker's program may yet change the final model.
@@ -249,7 +249,7 @@ class Results:
             return
         if failure or (self._copies is not None and not is_copied):
             place = "the coordinator" if self._copies is None else self._copies.url
-            report_undelivered(
+            _report_undelivered(
                 f"training has finished, but the model has not reached {place}; keep "
                 f"{self._root}, from which `gossamer export` writes it"
             )

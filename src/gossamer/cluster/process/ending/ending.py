@@ -82,7 +82,7 @@ class Ending:
     offers: CheckpointOffers
     journal: Journal | None
     disk: DiskKeeper | None = None
-    defers_checkpoint: bool = False  # the last one follows the model; see `last_checkpoint`
+    defers_checkpoint: bool = False  # the last one follows the model; see `LastCheckpoint`
     _has_changed_model: bool = False  # since the last checkpoint
     _training_failure: str | None = None
     _data_failure: str | None = None

@@ -86,7 +86,7 @@ class CheckpointOffers:
         return checkpoints.offer()
 
     def reopening(self, job: Work, unwritten: Snapshot | None = None) -> Offer | None:
-        """Return the checkpoints if they reopen the last round; see `last_round`.
+        """Return the checkpoints if they reopen the last round; see `reopening_offer`.
 
         Args:
             unwritten: a further one, which is written before the worker joins again.

@@ -75,7 +75,7 @@ class UserSyncerJob:
 class UserSyncerProcess(SyncerProcess):
     """A syncer process (the server that merges updates) for workers in users' own training loops.
 
-    It gets the model's layout and initial weights from a worker. See also `user_learners`.
+    It gets the model's layout and initial weights from a worker. See also `DoneLearners`.
     """
 
     async def _open(self, stack: AsyncExitStack) -> None:
