@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gossamer.lab.experiments.demo import ALONE_LONGER, RATES
-from gossamer.lab.reproduce import text
+from gossamer.lab.reproduce import findings
 from gossamer.lab.reproduce.findings import Order
 from gossamer.lab.reproduce.results import Results
 from gossamer.lab.reproduce.tuned import Contender, TunedComparison
@@ -25,12 +25,12 @@ SEEDS = 3
 
 def tuned_rates(label: str, changes: Sequence[str], results: Results) -> tuple[float, ...]:
     """Return the best trial of a row, as in `RATES`, after simulating the missing runs."""
-    recipe = load_recipe(Path(text.RECIPE), changes)
-    contender = Contender(label, label, text.OUTER)
+    recipe = load_recipe(Path(findings.RECIPE), changes)
+    contender = Contender(label, label, findings.OUTER)
     if label == ALONE:  # a longer run is best with a lower rate
         longer = f"train.rounds={ALONE_LONGER * recipe.train.rounds}"
         recipe = with_changes(recipe, [longer, "train.learning_rate=2e-3", "measure.every=0"])
-        contender = text.ALONE
+        contender = findings.ALONE
     comparison = TunedComparison(recipe, [contender], results, tuning_seeds=1, seeds=SEEDS)
     Order(results, num_together=1).finish(comparison)
     (best,) = comparison.standings()

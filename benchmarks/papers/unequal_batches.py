@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 import gossamer as gm
-from gossamer.report.statistics import SeedMean
+from gossamer.report.over_seeds import SeedMean
 
 SIZES = {"equal": (8, 8, 8, 8), "up to 4 to 1": (16, 8, 4, 4), "up to 11 to 1": (22, 6, 2, 2)}
 METHODS = {

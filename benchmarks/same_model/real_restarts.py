@@ -26,7 +26,7 @@ from torch.distributed.fsdp import fully_shard
 
 import gossamer as gm
 from gossamer.sim.compute import DISK_BYTES_PER_S
-from gossamer.sim.disk_clock import READ_BYTES
+from gossamer.sim.disks import READ_BYTES
 from gossamer.sim.faults.settings import CrashAt, Outage
 from gossamer.testing.namespaces import Hosts, shaped_hosts
 

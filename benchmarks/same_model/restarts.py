@@ -37,7 +37,7 @@ import gossamer as gm
 from gossamer.comm.transfers import WEIGHTS_BYTES
 from gossamer.core.metrics import EFFECTIVE_STEPS
 from gossamer.runtime.membership.settings import FoundingSettings
-from gossamer.sim.disk_clock import CHECKPOINT_BYTES, LOG_BYTES, MODEL_BYTES, READ_BYTES
+from gossamer.sim.disks import CHECKPOINT_BYTES, LOG_BYTES, MODEL_BYTES, READ_BYTES
 from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
 from gossamer.sim.simulate import simulate
 
@@ -72,7 +72,7 @@ class Timed(NamedTuple):
     """A run's seconds, those with its lost steps trained again, its catching up and its merges.
 
     Args:
-        disk_s: the time of a mean site's disk, by the names of `gossamer.sim.disk_clock`.
+        disk_s: the time of a mean site's disk, by the names of `gossamer.sim.disks`.
     """
 
     time_s: float

@@ -12,8 +12,7 @@ from unittest.mock import patch
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import Interrupted
-from gossamer.sim.disks import Disk, MemoryCheckpoint, state_bytes
-from gossamer.sim.update_store import SimUpdateStore
+from gossamer.sim.disks import Disk, MemoryCheckpoint, SimUpdateStore, state_bytes
 from gossamer.sim.worker import SimWorker
 
 _NEVER_S = 1e7

@@ -19,7 +19,7 @@ from gossamer.core.files.checkpoint_folders import seal
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.errors import Interrupted as GossamerInterrupted
 from gossamer.lab.experiments.demo import demo_runs
-from gossamer.lab.reproduce.text import RECIPE
+from gossamer.lab.reproduce.findings import RECIPE
 from gossamer.recipe.loading import Recipe, load_recipe
 from gossamer.report.run_folder import RunFolder, read_json_object
 from gossamer.sim.listener import StopFlag

@@ -5,13 +5,12 @@ from typing import Any
 
 import pytest
 
-from gossamer.lab.plan.evidence import nearest_published
+from gossamer.lab.plan.evidence import nearest_published, token_factors
 from gossamer.lab.plan.rank_costs import (
     CHECKPOINT_COPY_BYTES_PER_S,
     METHOD_PAUSE_FACTORS,
     exchange_s,
 )
-from gossamer.lab.plan.scaling import token_factors
 from gossamer.methods import PRESETS
 
 ASKED = ("plan", "--parameters", "8B", "--tokens", "200B", "--link", "1Gbit/s", "--price", "2.5")

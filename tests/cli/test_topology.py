@@ -11,7 +11,7 @@ import pytest
 from gossamer.comm.mixing.spectra import HeavyBallGossip, NesterovGossip, consensus_rate
 from gossamer.comm.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.methods import GASLoC
-from gossamer.report.graph_drawing import adjacency_lines, text_drawing
+from gossamer.report.drawing.graph_drawing import adjacency_lines, text_drawing
 
 Gossamer = Callable[..., Any]
 

@@ -16,8 +16,7 @@ from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.lab.experiments import runner as side_by_side
 from gossamer.lab.experiments.tuning import TunedRange, propose
 from gossamer.report.comparison import Comparison, entries_of
-from gossamer.report.over_seeds import over_seeds
-from gossamer.report.statistics import SeedMean
+from gossamer.report.over_seeds import SeedMean, over_seeds
 from gossamer.report.tables import remarks, table_cells
 from gossamer.sim.listener import StopFlag
 

@@ -10,7 +10,7 @@ import pytest
 from gossamer.report.comparison import ALONE, entries_of, with_targets
 from gossamer.report.outcomes import plain_words
 from gossamer.report.over_seeds import over_seeds
-from gossamer.report.records import read_records
+from gossamer.report.reading.records import read_records
 
 Gossamer = Callable[..., Any]
 FIELDS = ("is_alone", "target_loss", "time_to_target_s", "speedup")

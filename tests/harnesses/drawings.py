@@ -5,7 +5,7 @@ from typing import Any
 
 from bokeh import models, plotting
 
-from gossamer.report.page import Page
+from gossamer.report.drawing.page import Page
 
 
 def check_drawings(page: Page) -> None:

@@ -14,10 +14,10 @@ from gossamer.decoupled.storage.update_log import LogEntry
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import GlobalWeights, Reply
 from gossamer.errors import check
+from gossamer.sim.disks import SimUpdateStore
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult
-from gossamer.sim.update_store import SimUpdateStore
 from gossamer.training.layout import gather
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_cases import FREQUENT_MERGES, Case, random_case, with_rare_checkpoints

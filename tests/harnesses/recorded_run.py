@@ -13,7 +13,7 @@ from typing import Any
 
 import gossamer as gm
 from gossamer.events import ENDINGS, KINDS
-from gossamer.report.records import DEAD, JOINING
+from gossamer.report.reading.records import DEAD, JOINING
 from gossamer.report.run_folder import RunFolder
 from harnesses.launching import PATIENCE_S
 from harnesses.polling import wait_until

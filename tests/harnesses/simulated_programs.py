@@ -31,8 +31,8 @@ from gossamer.runtime.order.messages import Answer, Claim
 from gossamer.runtime.order.ranges import Ranges
 from gossamer.sim import disks, world
 from gossamer.sim.clock import VirtualLoop
+from gossamer.sim.context import SimTrainer, _joined
 from gossamer.sim.run_state import RunState
-from gossamer.sim.trainer import SimTrainer, _joined
 from gossamer.sim.worker import SimWorker
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training

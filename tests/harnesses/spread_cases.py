@@ -9,9 +9,9 @@ from unittest.mock import patch
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.clock import to_ns
 from gossamer.sim.context import new_context
+from gossamer.sim.coordinator import SimOwners
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network
-from gossamer.sim.owners import SimOwners
 from gossamer.sim.run_state import RunState
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_cases import FREQUENT_MERGES, ROUNDS, Case, random_case, random_faults

@@ -44,7 +44,7 @@ from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_reci
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.recipe.validation import prepare
 from gossamer.report.cluster_view import ClusterView, has_trouble
-from gossamer.report.followed import read_runs
+from gossamer.report.reading.history import read_runs
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.membership.protocol import Status, Trouble, WorkerStatus
 from gossamer.tasks.toy import TinyMLP

@@ -14,7 +14,7 @@ from gossamer.errors import RunFailed
 from gossamer.launch.results import Export, export_newest, write_results
 from gossamer.launch.summary import summary_of
 from gossamer.report.exporting import export_run
-from gossamer.report.followed import stored_history
+from gossamer.report.reading.history import stored_history
 from gossamer.runtime.membership.protocol import Status
 from harnesses.notices import Notices
 from harnesses.ssh_hosts import put

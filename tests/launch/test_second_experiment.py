@@ -15,8 +15,8 @@ from gossamer.launch import places, site_session, supervisor
 from gossamer.launch.later_runs import run_folder, stamp_after, stamp_in
 from gossamer.launch.site_file import read_site_file
 from gossamer.recipe.loading import shipped_recipes
-from gossamer.report.followed import read_runs
-from gossamer.report.page import Page
+from gossamer.report.drawing.page import Page
+from gossamer.report.reading.history import read_runs
 from harnesses.command_line import folder, gossamer
 from harnesses.machines import Machines
 from harnesses.tiers import scheduled

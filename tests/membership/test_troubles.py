@@ -9,7 +9,7 @@ from gossamer.cli.control import _index_of, _print_status
 from gossamer.cluster.progress_lines import ProgressLines, ProgressPoint
 from gossamer.cluster.site_name import NAME_VARIABLE, give_name, site_name
 from gossamer.errors import ConfigError
-from gossamer.report.site_table import site_rows
+from gossamer.report.site_tables import site_rows
 from gossamer.runtime.membership.persistence import rebuild
 from gossamer.runtime.membership.protocol import Busy, JoinRequest, Trouble
 from gossamer.runtime.membership.stops import drain

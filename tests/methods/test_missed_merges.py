@@ -3,7 +3,7 @@
 import pytest
 
 from gossamer.core.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
-from gossamer.report.ages import merge_interval_lines
+from gossamer.report.site_tables import merge_interval_lines
 from gossamer.sim.faults.settings import Faults, Outage
 from gossamer.sim.simulate import SimulationResult
 from harnesses.decoupled_runs import mean, total

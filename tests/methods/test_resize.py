@@ -11,8 +11,7 @@ from gossamer.errors import ConfigError
 from gossamer.methods import METHODS, Method, build_method
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim import run_state
-from gossamer.sim.disk_clock import DiskClock
-from gossamer.sim.disks import Disk, SaveRounds
+from gossamer.sim.disks import Disk, DiskClock, SaveRounds
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate

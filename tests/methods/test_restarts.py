@@ -16,9 +16,9 @@ from gossamer.decoupled.storage.update_log import UpdateLog
 from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.runtime.membership.settings import FoundingSettings
 from gossamer.runtime.transfer.syncer_link import SyncerLink
+from gossamer.sim.disks import SimUpdateStore
 from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
 from gossamer.sim.simulate import simulate
-from gossamer.sim.update_store import SimUpdateStore
 from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, total
 from harnesses.log_cases import checking_bits, run_log_case

@@ -11,7 +11,7 @@ from gossamer.lab.plan.estimate import estimate
 from gossamer.lab.plan.links import network_of_pairs, scaled
 from gossamer.lab.plan.network_costs import causes_in, largest_loss_risk, share_of
 from gossamer.lab.plan.question import Question, build_question
-from gossamer.sim.network.tcp import tolerated_loss
+from gossamer.sim.network.paths import tolerated_loss
 
 MODEL_BYTES = 120e6  # 60M values in bf16
 STEP_S = 0.01

@@ -23,10 +23,10 @@ from gossamer.core import tracking
 from gossamer.core.metrics import METRICS, NAMES_MAX, Metric
 from gossamer.errors import ConfigError
 from gossamer.methods import Method
-from gossamer.report.ages import age_lines
-from gossamer.report.followed import read_runs, stored_history
-from gossamer.report.history_figures import history_plots
-from gossamer.report.page import Page
+from gossamer.report.drawing.history_figures import history_plots
+from gossamer.report.drawing.page import Page
+from gossamer.report.reading.history import read_runs, stored_history
+from gossamer.report.site_tables import age_lines
 from gossamer.runtime.membership.protocol import Age, ProgressReport
 from harnesses.coordinators import Worker, running
 from harnesses.joining import PATIENCE_S, with_syncers

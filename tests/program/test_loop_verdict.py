@@ -11,9 +11,9 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.cluster.process.timing import step_timer
-from gossamer.report.followed import read_runs
-from gossamer.report.page import Page
-from gossamer.report.records import whole_runs
+from gossamer.report.drawing.page import Page
+from gossamer.report.reading.history import read_runs
+from gossamer.report.reading.records import whole_runs
 from gossamer.runtime.performance.verdict import Verdict
 from harnesses.joining import coordinator
 

@@ -24,7 +24,7 @@ from gossamer.integrations.early_stopping import PooledMonitor
 from gossamer.program.engine.queries import MergedModel
 from gossamer.program.ranks.site import Site
 from gossamer.report.exporting import export_run
-from gossamer.report.records import read_records, whole_runs
+from gossamer.report.reading.records import read_records, whole_runs
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
 

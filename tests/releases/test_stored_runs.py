@@ -27,7 +27,7 @@ from gossamer.deployment import coordinator_of, job_of
 from gossamer.lab.replay.tapes import read_tapes
 from gossamer.launch.ssh import keys
 from gossamer.recipe.loading import load_recipe
-from gossamer.report.followed import stored_history
+from gossamer.report.reading.history import stored_history
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
 from harnesses.notices import Notices

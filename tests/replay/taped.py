@@ -15,8 +15,8 @@ from gossamer.comm.context import MethodState
 from gossamer.decoupled.letters import Letter
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim import syncers
+from gossamer.sim.context import MergeClock
 from gossamer.sim.faults.schedule import Crash
-from gossamer.sim.merge_clock import MergeClock
 from gossamer.sim.network import letters
 from gossamer.sim.worker import SimWorker
 

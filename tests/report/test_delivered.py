@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.model.results import write_summary
-from gossamer.report.delivered import replacement_in, with_evaluation_of
+from gossamer.report.reading.delivered import replacement_in, with_evaluation_of
 from gossamer.runtime.measure.pooled import measure_fields, pool
 
 CURVE = [(0.9, 0.5), (0.4, 0.8), (0.5, 0.8), (0.65, 0.7)]  # worker 1's loss and accuracy

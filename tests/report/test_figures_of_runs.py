@@ -12,14 +12,14 @@ from rich.color import Color, ColorSystem
 
 from gossamer.cli.report import _follow, picture_of
 from gossamer.recipe.loading import load_recipe
-from gossamer.report.figures import loss_plots
-from gossamer.report.page import Page
-from gossamer.report.plots import INK, OVER_TIME, loss_curves, main_view
-from gossamer.report.records import Record
+from gossamer.report.drawing.figures import loss_plots
+from gossamer.report.drawing.page import Page
+from gossamer.report.drawing.plots import INK, OVER_TIME, loss_curves, main_view
+from gossamer.report.drawing.swept import swept_settings
+from gossamer.report.drawing.terminal_plot import terminal_plot
+from gossamer.report.reading.records import Record
+from gossamer.report.reading.time_left import RoundTimer
 from gossamer.report.run_folder import RunFolder
-from gossamer.report.swept import swept_settings
-from gossamer.report.terminal_plot import terminal_plot
-from gossamer.report.time_left import RoundTimer
 
 FALLING = [2 + 4 / number for number in range(1, 41)]  # from 6 to 2.1
 

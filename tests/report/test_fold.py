@@ -10,9 +10,9 @@ import gossamer as gm
 from gossamer.cluster.record.fold import RunFold
 from gossamer.cluster.record.journal import Journal
 from gossamer.core.files.metrics_file import MetricsFile
-from gossamer.report import long_journals
-from gossamer.report.followed import read_runs
-from gossamer.report.records import DEAD, whole_runs
+from gossamer.report.reading import journals as long_journals
+from gossamer.report.reading.history import read_runs
+from gossamer.report.reading.records import DEAD, whole_runs
 
 STORED = Path(__file__).parents[1] / "releases" / "stored"
 ABOUT = {"method": "m", "workers": 2, "seed": 0, "world": "cluster", "run_id": "a", "settings": {}}

@@ -22,9 +22,9 @@ from gossamer.core.terminal import PlainConsole
 from gossamer.report import progress
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.comparison import entries_of
-from gossamer.report.page import Page
+from gossamer.report.drawing.page import Page
 from gossamer.report.progress import Display
-from gossamer.report.records import Record, read_records, table_rows
+from gossamer.report.reading.records import Record, read_records, table_rows
 from gossamer.report.tables import table_cells
 
 Gossamer = Callable[..., Any]

@@ -7,10 +7,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from gossamer.report.figures import loss_plots
-from gossamer.report.history import RunHistory
-from gossamer.report.page import Page
-from gossamer.report.records import Record
+from gossamer.report.drawing.figures import loss_plots
+from gossamer.report.drawing.page import Page
+from gossamer.report.reading.history import RunHistory
+from gossamer.report.reading.records import Record
 from gossamer.stored.stores import open_event
 
 NAME, ESCAPED = "<b>$$a$$", "&lt;b&gt;$$a$$"

@@ -20,9 +20,9 @@ import pytest
 from gossamer.cli.report import picture_of
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.recipe.loading import load_recipe
-from gossamer.report.figures import loss_plots
-from gossamer.report.page import Page
-from gossamer.report.records import (
+from gossamer.report.drawing.figures import loss_plots
+from gossamer.report.drawing.page import Page, PageServer
+from gossamer.report.reading.records import (
     BLOCKED,
     DEAD,
     HIDDEN,
@@ -34,7 +34,6 @@ from gossamer.report.records import (
     table_rows,
 )
 from gossamer.report.run_folder import RunFolder
-from gossamer.report.serving import PageServer
 from harnesses.drawings import check_drawings
 
 Gossamer = Callable[..., Any]

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from gossamer.lab.experiments.runner import ProgressReader, Relay
 from gossamer.report import progress as progress_module
-from gossamer.report.plots import COLOURS, OVER_TIME, Curve, Look, picture
+from gossamer.report.drawing.plots import COLOURS, OVER_TIME, Curve, Look, picture
 from gossamer.report.progress import Display
 from gossamer.report.tables import comparison_table, plain_table, table_cells
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import Any
 
-from gossamer.report.figures import loss_plots
-from gossamer.report.history import RunHistory
+from gossamer.report.drawing.figures import loss_plots
+from gossamer.report.reading.history import RunHistory
 from gossamer.report.tables import table_cells
 
 

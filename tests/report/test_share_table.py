@@ -7,10 +7,10 @@ import pytest
 
 from gossamer.cli.control import status
 from gossamer.cluster.coordinator.outbox import Outbox
-from gossamer.report.followed import read_runs
-from gossamer.report.history_figures import history_plots
-from gossamer.report.page import Page
-from gossamer.report.share_table import recorded_table
+from gossamer.report.drawing.history_figures import history_plots
+from gossamer.report.drawing.page import Page
+from gossamer.report.reading.history import read_runs
+from gossamer.report.site_tables import recorded_table
 from gossamer.runtime.membership.protocol import EventBatch
 from harnesses.coordinators import running
 

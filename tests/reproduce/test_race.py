@@ -10,11 +10,10 @@ import numpy as np
 import pytest
 
 from gossamer.lab.reproduce.catalogue import TABLES
-from gossamer.lab.reproduce.disagreement import blocks_table, spikes, spikes_table
-from gossamer.lab.reproduce.findings import Order, Races, findings_of_race
+from gossamer.lab.reproduce.factored_gossip import blocks_table, spikes, spikes_table
+from gossamer.lab.reproduce.findings import ALONE, Order, Races, byte_pair_loss, findings_of_race
 from gossamer.lab.reproduce.race import Entrant, Race
 from gossamer.lab.reproduce.results import Results, run_comparison
-from gossamer.lab.reproduce.text import ALONE, byte_pair_loss
 from gossamer.lab.reproduce.tuned import Contender, TunedComparison
 from gossamer.recipe.loading import build_recipe, load_recipe, with_changes, with_one_worker
 from gossamer.recipe.validation import prepare

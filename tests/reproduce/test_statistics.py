@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from gossamer.report.statistics import SeedMean
+from gossamer.report.over_seeds import SeedMean
 
 
 @pytest.mark.parametrize("seeds", [2, 5, 40])

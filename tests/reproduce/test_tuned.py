@@ -23,7 +23,7 @@ from gossamer.lab.reproduce.tuned import (
 )
 from gossamer.recipe.loading import Recipe, build_recipe
 from gossamer.sim.listener import StopFlag
-from gossamer.sim.together import simulate_together
+from gossamer.sim.simulate import simulate_together
 
 OUTER = (
     ("outer_learning_rate=0.9,outer_momentum=0.6", -2),

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.report.page import Page
+from gossamer.report.drawing.page import Page
 from gossamer.runtime.measure.data_balance import CODE, BalanceWatch
 from gossamer.runtime.measure.site_shares import SiteWork, site_shares, summed_work
 from gossamer.sim.listener import NullListener

@@ -10,8 +10,14 @@ import pytest
 import gossamer as gm
 from gossamer.runtime.progress import Progress
 from gossamer.sim.clock import VirtualLoop, to_ns
-from gossamer.sim.disk_clock import CHECKPOINT_BYTES, LOG_BYTES, MODEL_BYTES, READ_BYTES, DiskClock
-from gossamer.sim.disks import SaveRounds
+from gossamer.sim.disks import (
+    CHECKPOINT_BYTES,
+    LOG_BYTES,
+    MODEL_BYTES,
+    READ_BYTES,
+    DiskClock,
+    SaveRounds,
+)
 from gossamer.sim.faults.settings import CrashAt
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP

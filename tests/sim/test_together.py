@@ -8,8 +8,7 @@ import torch
 from gossamer.errors import GossamerError
 from gossamer.methods import build_method
 from gossamer.runtime.measure.settings import Measure
-from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.sim.together import simulate_together
+from gossamer.sim.simulate import SimulationResult, simulate, simulate_together
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import Training
 from gossamer.training.stacked import StackedModel

@@ -461,9 +461,9 @@ def run_comparison(
 
 def _draw(comparison: Comparison, console: Console) -> None:
     """Draw loss against time below the table, if plotext is installed."""
-    from gossamer.report.plots import OVER_TIME, loss_curves
-    from gossamer.report.records import read_records
-    from gossamer.report.terminal_plot import terminal_plot
+    from gossamer.report.drawing.plots import OVER_TIME, loss_curves
+    from gossamer.report.drawing.terminal_plot import terminal_plot
+    from gossamer.report.reading.records import read_records
 
     curves = loss_curves(read_records([comparison.path]), "eval_loss", OVER_TIME)
     print_picture(partial(terminal_plot, curves), console)

@@ -93,7 +93,6 @@ def status(
 
 def _print_status(answer: dict[str, Any]) -> None:
     from gossamer.cluster.net.certs import describe_peer
-    from gossamer.report.ages import age_lines, merge_interval_lines
     from gossamer.report.cluster_view import (
         goodput_line,
         held_out_line,
@@ -101,8 +100,14 @@ def _print_status(answer: dict[str, Any]) -> None:
         worker_table,
     )
     from gossamer.report.pair_rates import pairs_of_status, rate_table
-    from gossamer.report.share_table import share_table
-    from gossamer.report.site_table import SITE_HEADINGS, site_rows, trouble_lines
+    from gossamer.report.site_tables import (
+        SITE_HEADINGS,
+        age_lines,
+        merge_interval_lines,
+        share_table,
+        site_rows,
+        trouble_lines,
+    )
     from gossamer.report.tables import plain_table, stdout_console
 
     console = stdout_console()

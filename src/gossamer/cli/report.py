@@ -21,10 +21,10 @@ from gossamer.core.shell import print_note
 from gossamer.errors import ConfigError
 
 if TYPE_CHECKING:
-    from gossamer.report.history import RunHistory
-    from gossamer.report.page import Page
-    from gossamer.report.plots import Kind
-    from gossamer.report.records import Record
+    from gossamer.report.drawing.page import Page
+    from gossamer.report.drawing.plots import Kind
+    from gossamer.report.reading.history import RunHistory
+    from gossamer.report.reading.records import Record
 
 
 _INCIDENTS_PRINTED = 10
@@ -88,9 +88,9 @@ def report(
 
         gossamer report runs/demo-1 --pdf demo.pdf
     """
-    from gossamer.report.chrome_trace import chrome_trace
-    from gossamer.report.followed import read_runs
-    from gossamer.report.records import pairs_by_run, whole_runs
+    from gossamer.report.drawing.chrome_trace import chrome_trace
+    from gossamer.report.reading.history import read_runs
+    from gossamer.report.reading.records import pairs_by_run, whole_runs
     from gossamer.report.run_folder import write_file
 
     check_ending("--out", out, ".html")
@@ -140,7 +140,12 @@ def report(
 def _print_tables(records: Sequence[Record], workers: Sequence[Record]) -> None:
     """Print the results of runs, their states, and the rates that their pairs achieved."""
     from gossamer.report.pair_rates import rate_table
-    from gossamer.report.records import pairs_by_run, table_rows, verdict_answer, verdict_lines
+    from gossamer.report.reading.records import (
+        pairs_by_run,
+        table_rows,
+        verdict_answer,
+        verdict_lines,
+    )
     from gossamer.report.tables import comparison_table, stdout_console
 
     console = stdout_console()
@@ -171,8 +176,8 @@ def _print_incidents(histories: Sequence[RunHistory]) -> None:
 
 def write_page(folder: Path) -> None:
     """Write the page of a run or comparison into its folder, and say where it is."""
-    from gossamer.report.followed import read_runs
-    from gossamer.report.records import whole_runs
+    from gossamer.report.reading.history import read_runs
+    from gossamer.report.reading.records import whole_runs
     from gossamer.report.run_folder import write_file
 
     records, histories = read_runs([folder])
@@ -188,7 +193,7 @@ def _page(
     runs: Sequence[Path],
 ) -> dict[Path, str]:
     """Return the page by its path; nothing where no page was asked for and Bokeh is missing."""
-    from gossamer.report.page import Page
+    from gossamer.report.drawing.page import Page
 
     title = "Gossamer: " + ", ".join(folder.resolve().name for folder in runs)
     folder = runs[0] if runs[0].is_dir() else runs[0].parent
@@ -203,9 +208,9 @@ def _page(
 
 def picture_of(records: Sequence[Record], kind: Kind) -> bytes:
     """Return the loss over time as an image, with the finding as its title."""
+    from gossamer.report.drawing.plots import Loss, loss_curves, over_time, picture
     from gossamer.report.outcomes import plain_words
-    from gossamer.report.plots import Loss, loss_curves, over_time, picture
-    from gossamer.report.records import table_rows
+    from gossamer.report.reading.records import table_rows
 
     rows = table_rows(records)
     words = plain_words(rows)
@@ -246,7 +251,7 @@ def watch(
 
         gossamer watch 10.0.0.1:7700 --certs certs
     """
-    from gossamer.report.serving import PageServer
+    from gossamer.report.drawing.page import PageServer
 
     newest = _follow(runs, certs, proxy)
     # Says at once what is wrong with a run, or that a package is missing.
@@ -267,9 +272,9 @@ def watch(
 
 def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[[], Page]:
     """Return a function that makes the current page of runs in folders, or at an address."""
-    from gossamer.report.page import Page
-    from gossamer.report.records import whole_runs
-    from gossamer.report.time_left import RoundTimer
+    from gossamer.report.drawing.page import Page
+    from gossamer.report.reading.records import whole_runs
+    from gossamer.report.reading.time_left import RoundTimer
 
     read = _reader(runs, certs, proxy)
     timer = RoundTimer()
@@ -291,7 +296,7 @@ def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[
 def _reader(
     runs: list[str], certs: Path | None, proxy: str | None
 ) -> Callable[[], tuple[list[Record], list[RunHistory]]]:
-    from gossamer.report.followed import FollowedRun, read_runs
+    from gossamer.report.reading.history import FollowedRun, read_runs
 
     folders = [Path(through_ssh(run)) for run in runs]
     is_site_file = folders[0].suffix == ".json" and not folders[0].is_dir()

@@ -125,7 +125,7 @@ def _check_files(shown: Path | None, recipe: Path | None) -> None:
 
 def _compute(tables: Iterable[PublishedTable], order: Order, *, announce: bool) -> list[Findings]:
     """Return the findings of all tables; with `announce`, print how long each will take."""
-    from gossamer.lab.reproduce.disagreement import Disagreement
+    from gossamer.lab.reproduce.factored_gossip import Disagreement
     from gossamer.lab.reproduce.findings import Contest, Races
 
     found: list[Findings] = []

@@ -81,7 +81,7 @@ def topology(
     check_limit(workers, GRAPH_WORKERS_MAX, "--workers: workers in a graph that is analysed")
     from gossamer.comm.mixing.graphs import parse_weights
     from gossamer.comm.mixing.topologies import mixing_graph, parse_topology
-    from gossamer.report.graph_drawing import picture
+    from gossamer.report.drawing.graph_drawing import picture
     from gossamer.report.run_folder import write_file
 
     check_ending("--plot", plot, ".png", ".svg")
@@ -202,7 +202,7 @@ def _facts(chosen: Any, rule: Any, workers: int, alpha: float) -> dict[str, Any]
 def _show(
     facts: dict[str, Any], graph: Any, alpha: float, *, changes: str, round_index: int
 ) -> None:
-    from gossamer.report.graph_drawing import adjacency_lines, text_drawing
+    from gossamer.report.drawing.graph_drawing import adjacency_lines, text_drawing
     from gossamer.report.tables import fields_table, stdout_console
 
     console = stdout_console()

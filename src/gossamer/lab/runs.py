@@ -21,7 +21,13 @@ from gossamer.lab.experiments.single import stopping_on_signals
 from gossamer.methods.base import Method, training_of
 from gossamer.recipe.loading import Recipe, RunSettings
 from gossamer.report.progress import Display
-from gossamer.report.records import Record, differing_settings, read_records, table_rows, whole_runs
+from gossamer.report.reading.records import (
+    Record,
+    differing_settings,
+    read_records,
+    table_rows,
+    whole_runs,
+)
 from gossamer.report.run_folder import FolderListener, RunFolder, how_to_resume
 from gossamer.runtime.measure import data_balance
 from gossamer.runtime.measure.settings import Measure

@@ -21,11 +21,11 @@ from gossamer.core.files.run_files import MODEL, REPORT, RESERVED, WORKER_GLOB
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.notices import notify
+from gossamer.report.drawing.page import Page
 from gossamer.report.exporting import export_selected
-from gossamer.report.followed import read_runs
 from gossamer.report.model_folder import has_launchers_model, mark_as_launchers, replacing_model
-from gossamer.report.page import Page
-from gossamer.report.records import whole_runs
+from gossamer.report.reading.history import read_runs
+from gossamer.report.reading.records import whole_runs
 from gossamer.report.run_folder import RunFolder
 
 Export = Callable[[Path], str | None]

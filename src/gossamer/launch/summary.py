@@ -13,10 +13,10 @@ from gossamer.errors import CheckpointError
 from gossamer.events import Lost, Summary
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.notices import notify
-from gossamer.report.delivered import replacement_in
-from gossamer.report.followed import stored_history
-from gossamer.report.journals import gathered_runs, journals_in, thinning_reader
-from gossamer.report.records import gathered_record
+from gossamer.report.reading.delivered import replacement_in
+from gossamer.report.reading.history import stored_history
+from gossamer.report.reading.journals import gathered_runs, journals_in, thinning_reader
+from gossamer.report.reading.records import gathered_record
 from gossamer.runtime.measure.pooled import measure_fields
 from gossamer.runtime.membership.protocol import Status
 

@@ -1,9 +1,12 @@
 """Run folders, and the tables, figures and progress displays that are made from them.
 
-`run_folder` and `comparison` write and read the folders. `records` reads every kind of folder (run,
-comparison, worker) into one `Record`, from which `tables`, `figures`, `page` and `chrome_trace` are
-made; `pair_rates` has the rates between processes, and `delivered` the chosen model's evaluation.
-`progress` and `cluster_view` show a run while it trains.
+- `run_folder`, `comparison`: write and read the folders; `exporting`: a run's model from its
+  folder; `model_folder`: the `model/` that a launcher may replace.
+- `reading`: every kind of folder as one `Record`; `drawing`: the page and the plots of such
+  records.
+- `outcomes`, `over_seeds`, `bill`: the results of runs, their means, and the cost of one over SSH.
+- `tables`, `site_tables`, `pair_rates`, `event_lines`: runs, sites, links and events as text.
+- `progress`, `cluster_view`: a run while it trains.
 
 May import `recipe` and the layers below it. The runtimes never import this package.
 """

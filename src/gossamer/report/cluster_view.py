@@ -13,8 +13,7 @@ from gossamer.core.metrics import GOODPUT_MEANING
 from gossamer.core.shell import printable
 from gossamer.core.terminal import PlainConsole
 from gossamer.core.units import format_bytes, format_duration
-from gossamer.report.share_table import pooled_line
-from gossamer.report.site_table import trouble_lines
+from gossamer.report.site_tables import pooled_line, trouble_lines
 from gossamer.report.tables import plain_table
 
 Status = Mapping[str, Any]  # the coordinator's status, as JSON

@@ -31,8 +31,7 @@ from gossamer.recipe.loading import (
     with_changes,
     with_one_worker,
 )
-from gossamer.report.alone import reaching
-from gossamer.report.outcomes import Events, Row, row_of, row_so_far, with_equal_time
+from gossamer.report.outcomes import Events, Row, reaching, row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.run_folder import (
     RunFolder,

@@ -1,21 +1,105 @@
-"""Tables of runs and other figures, for the terminal and the report page."""
+"""Tables of runs and other figures, for the terminal and the report page.
 
+In a narrow terminal a table drops columns, before it breaks a name or a word (`FittedTable`).
+"""
+
+import copy
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from rich import box
-from rich.console import Console
-from rich.table import Table
+from rich.cells import cell_len
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.table import Column, Table
+from rich.text import Text
 
 from gossamer.core.metrics import GOODPUT_MEANING, SLICE_TIMES
 from gossamer.core.shell import printable
 from gossamer.core.terminal import PlainConsole
 from gossamer.core.units import format_duration
-from gossamer.report.fitted_table import FittedTable
 from gossamer.report.outcomes import plain_words
 
+_PROSE_MIN = 20  # characters: a column of sentences is not wrapped more narrowly
+_UNLIMITED = 1_000_000
 Row = Mapping[str, Any]  # a summary, with "label" in a comparison
+
+
+class FittedTable(Table):
+    """A table of strings that says below it for which columns there was no room.
+
+    Figures, which are aligned right, stay on one line, and so do names in the first column up to
+    half of the width. Other text is wrapped between words. A word is folded only if it does not fit
+    beside the columns that are never dropped.
+
+    Attributes:
+        drop: indices of the columns that may go, the least important first. None: the figures from
+            the right, except for the first.
+        legend: the meanings of columns by index, printed below the table for those that fit.
+    """
+
+    def __init__(self, *, drop: Sequence[int] | None = None, **options: Any) -> None:
+        super().__init__(**options)
+        self.drop = drop
+        self.legend: dict[int, str] = {}
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        room = min(options.max_width, self.width or _UNLIMITED)
+        wanted = {index: _widths(column, index, room) for index, column in enumerate(self.columns)}
+
+        def spare(widths: dict[int, int]) -> int:
+            table = self._with(widths)
+            table.width = table.min_width = None
+            return room - console.measure(table, options=options.update_width(_UNLIMITED)).maximum
+
+        if spare({index: most for index, (_, most) in wanted.items()}) >= 0:
+            yield from super().__rich_console__(console, options)
+            yield from (Text(line, "dim") for line in self.legend.values())
+            return
+        widths = {index: least for index, (least, _) in wanted.items()}
+        figures = [i for i, column in enumerate(self.columns) if i and column.justify == "right"]
+        for index in figures[:0:-1] if self.drop is None else self.drop:
+            if spare(widths) < 0:
+                del widths[index]
+        left = spare(widths)
+        if left < 0:
+            widest = max(widths, key=widths.__getitem__)
+            widths[widest] = max(widths[widest] + left, min(widths[widest], 8))
+        for index in sorted(widths, key=lambda index: index in figures):  # text before headings
+            more = max(0, min(left, wanted[index][1] - widths[index]))
+            widths[index] += more
+            left -= more
+        yield from Table.__rich_console__(self._with(widths), console, options)
+        yield from (Text(line, "dim") for index, line in self.legend.items() if index in widths)
+        if gone := [c.header for index, c in enumerate(self.columns) if index not in widths]:
+            names = dict.fromkeys(" ".join(_plain(heading).split()) for heading in gone)
+            yield Text(f"No room in {room} columns for: {', '.join(names)}.", "dim")
+
+    def _with(self, widths: dict[int, int]) -> Table:
+        """Return a copy that has only these columns, each of its width."""
+        table = copy.copy(self)
+        table.columns, table.rows = [], []
+        for index, width in widths.items():
+            old = self.columns[index]
+            table.add_column(
+                old.header, justify=old.justify, vertical=old.vertical, overflow="fold", width=width
+            )
+        for cells in zip(*(self.columns[index].cells for index in widths), strict=True):
+            table.add_row(*cells)
+        return table
+
+
+def _plain(cell: object) -> str:
+    return printable(str(cell), keep="\n\t")
+
+
+def _widths(column: Column, index: int, room: int) -> tuple[int, int]:
+    """Return the least width of a column, and that in which nothing of it is wrapped."""
+    heading, cells = _plain(column.header), "\n".join(map(_plain, column.cells))
+    word = max(map(cell_len, f"{heading} {cells}".split()), default=0)
+    line = max(map(cell_len, cells.split("\n")))
+    whole = line if column.justify == "right" else min(line, _PROSE_MIN if index else room // 2)
+    return max(word, whole), max(line, *map(cell_len, heading.split("\n")))
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +115,7 @@ BYTE_UNITS = (Unit("GB", 1e9), Unit("MB", 1e6), Unit("kB", 1e3))
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class RunColumn:
     """A column of the comparison: heading, the summary's key, how its value is written.
 
     Where there are `units`, the heading's {} is the largest in which some row is 1 or more, one
@@ -66,29 +150,29 @@ def _perplexity(value: float) -> str:
 
 
 _QUALITY = (
-    Column("{} to\nloss of\n1 worker", "time_to_target_s", _number, units=TIME_UNITS),
-    Column("speed-\nup", "speedup", "{:.1f}".format),
-    Column("rounds", "rounds_done", lambda v: f"{v:.0f}"),
-    Column("training\nloss", "last_train_loss", lambda v: f"{v:.4f}"),
-    Column("eval\nloss", "eval_loss", lambda v: f"{v:.4f}"),
-    Column("±", "eval_loss_half", lambda v: f"{v:.4f}"),
-    Column("above\nlowest", "above_lowest", lambda v: f"{v:.4f}"),
-    Column("±", "above_lowest_half", lambda v: f"{v:.4f}"),
-    Column("loss\nafter\n{equal_time}", "equal_time_eval_loss", lambda v: f"{v:.4f}"),
-    Column("perplexity", "eval_perplexity", _perplexity, unless="eval_bits_per_byte"),
-    Column("bits\n/ byte", "eval_bits_per_byte", lambda v: f"{v:.3f}"),
-    Column("accuracy", "eval_accuracy", lambda v: f"{v:.1%}"),
-    Column("excess\nloss", "eval_excess_loss", lambda v: f"{v:.3g}"),
+    RunColumn("{} to\nloss of\n1 worker", "time_to_target_s", _number, units=TIME_UNITS),
+    RunColumn("speed-\nup", "speedup", "{:.1f}".format),
+    RunColumn("rounds", "rounds_done", lambda v: f"{v:.0f}"),
+    RunColumn("training\nloss", "last_train_loss", lambda v: f"{v:.4f}"),
+    RunColumn("eval\nloss", "eval_loss", lambda v: f"{v:.4f}"),
+    RunColumn("±", "eval_loss_half", lambda v: f"{v:.4f}"),
+    RunColumn("above\nlowest", "above_lowest", lambda v: f"{v:.4f}"),
+    RunColumn("±", "above_lowest_half", lambda v: f"{v:.4f}"),
+    RunColumn("loss\nafter\n{equal_time}", "equal_time_eval_loss", lambda v: f"{v:.4f}"),
+    RunColumn("perplexity", "eval_perplexity", _perplexity, unless="eval_bits_per_byte"),
+    RunColumn("bits\n/ byte", "eval_bits_per_byte", lambda v: f"{v:.3f}"),
+    RunColumn("accuracy", "eval_accuracy", lambda v: f"{v:.1%}"),
+    RunColumn("excess\nloss", "eval_excess_loss", lambda v: f"{v:.3g}"),
 )
 _COST = (
-    Column("utilisation", "utilization", lambda v: f"{v:.1%}"),
-    Column("goodput", "goodput", lambda v: f"{v:.1%}"),
-    Column("virtual\n{}", "time_s", _number, units=TIME_UNITS),
-    Column("{} sent\n/ worker", "bytes_sent", _number, units=BYTE_UNITS),
-    Column("consensus\nL2", "consensus_l2", _number),
-    Column("JS\ndistance", "js_distance", lambda v: f"{v:.4f}"),
-    Column("failed", "failed_transfers", _number, only_if_nonzero=True),
-    Column("retries", "retries", _number, only_if_nonzero=True),
+    RunColumn("utilisation", "utilization", lambda v: f"{v:.1%}"),
+    RunColumn("goodput", "goodput", lambda v: f"{v:.1%}"),
+    RunColumn("virtual\n{}", "time_s", _number, units=TIME_UNITS),
+    RunColumn("{} sent\n/ worker", "bytes_sent", _number, units=BYTE_UNITS),
+    RunColumn("consensus\nL2", "consensus_l2", _number),
+    RunColumn("JS\ndistance", "js_distance", lambda v: f"{v:.4f}"),
+    RunColumn("failed", "failed_transfers", _number, only_if_nonzero=True),
+    RunColumn("retries", "retries", _number, only_if_nonzero=True),
 )
 _LEGEND = {
     "utilization": "utilisation: the share of time spent training, not waiting",
@@ -106,12 +190,12 @@ _DROPPED = (
 )
 
 
-def _columns(rows: Sequence[Row]) -> list[Column]:
+def _columns(rows: Sequence[Row]) -> list[RunColumn]:
     """Return the columns, also those of the metrics that only the runs' tasks know."""
     known = {column.key for column in _QUALITY}
     found = dict.fromkeys(key for row in rows for key in row if key.startswith("eval_"))
     own = [
-        Column(literal(key.removeprefix("eval_")).replace("_", "\n"), key, "{:.4g}".format)
+        RunColumn(literal(key.removeprefix("eval_")).replace("_", "\n"), key, "{:.4g}".format)
         for key in found
         if key not in known
     ]

@@ -4,7 +4,7 @@ Workers pass the boundary before round r at different instants. The boundary is 
 workers of round r - 1 and round r have passed it or are gone. Nothing waits for that: what a worker
 overwrites earlier is copied first, so measuring never changes a run.
 
-Checkpoints begin at boundaries too; `sim.snapshots` has them.
+Checkpoints begin at boundaries too; `sim.checkpoint` has them.
 """
 
 import math
@@ -23,10 +23,9 @@ from gossamer.runtime.measure.consensus import l2_consensus
 from gossamer.runtime.measure.replicas import average, measure_replicas
 from gossamer.runtime.membership.protocol import BestRound
 from gossamer.sim.best_model import read_best, write_best
-from gossamer.sim.checkpoint import Content, Saved
+from gossamer.sim.checkpoint import Content, Saved, Snapshots
 from gossamer.sim.ending import Ending
 from gossamer.sim.run_state import RunState
-from gossamer.sim.snapshots import Snapshots
 from gossamer.training.replica import Replica
 
 _Record = tuple[int, str, float]  # the arguments of `Boundaries.record`

@@ -1,12 +1,18 @@
 """Simulated disks, on which the checkpoints of workers and syncers survive a crash.
 
 Where all workers are lost, the run continues from them, as in the cluster runtime. A checkpoint is
-written in the background, and counts once the disk's clock has passed its end.
+written in the background, and counts once the disk's clock has passed its end. A disk also holds
+its process's update log.
+
+`DiskClock` counts the virtual time and the bytes of reads and writes.
+A site's processes share one disk, which serves one request at a time. Requests that a process waits
+for go first, and delay those in the background: checkpoints, and the moments of a joiner.
 """
 
 import copy
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -22,22 +28,162 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.decoupled.storage.update_log import LogMemory
+from gossamer.decoupled.storage.update_log import LogEntry, LogMemory
 from gossamer.runtime.membership.checkpoint_plan import SMALL_MODEL_BYTES, rounds_between
 from gossamer.runtime.membership.lineage import series_of
 from gossamer.runtime.membership.protocol import Saving, Series
 from gossamer.runtime.membership.records import Offer
 from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT
-from gossamer.sim.disk_clock import CHECKPOINT_BYTES, READ_BYTES, DiskClock
-from gossamer.sim.update_store import SimUpdateStore
+from gossamer.runtime.progress import Progress
+from gossamer.sim.clock import VirtualLoop, sleep_until_ns, to_ns
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
+# The names of a run's records; the bytes are those of the model that it is timed as.
+CHECKPOINT_BYTES = "checkpoint_bytes"
+LOG_BYTES = "update_log_bytes"
+MODEL_BYTES = "final_model_bytes"
+READ_BYTES = "read_bytes"
+DISK_WAIT_S = "disk_wait_s"
+
+_ALIVE_EVERY_NS = 10**9
 _LOG = "updates"
 _UNWRITTEN = "unwritten"
 _WRITING = "writing"
 _NUM_MOMENTS = 2  # AdamW's, for a run without numerics
 _USUAL_COPIES = 4  # of the weights in a checkpoint: two of them, and the moments
+
+
+@dataclass(eq=False)
+class DiskClock:
+    """One process's requests to its site's disk.
+
+    Args:
+        rate: bytes per second.
+        size_scale: the size of the model that the run is timed as, over the trained one's.
+        progress: returns the process's, which records the bytes.
+        beside: the clocks of the site's other processes.
+    """
+
+    loop: VirtualLoop
+    rate: float
+    size_scale: float
+    progress: Callable[[], Progress]
+    beside: list[DiskClock] = field(default_factory=list)
+    began_ns: int = 0  # its newest request in the background
+    until_ns: int = 0  # when that is done
+    _waits_until_ns: int = 0
+
+    @property
+    def is_busy(self) -> bool:
+        """True while the process's request in the background is under way."""
+        return self.until_ns > self.loop.time_ns()
+
+    @property
+    def byte_s(self) -> float:
+        """The seconds for a byte of the trained model."""
+        return self.size_scale / self.rate
+
+    def _charge(self, record: str, num_bytes: float) -> int:
+        """Record the bytes, and return the nanoseconds that they take."""
+        self.progress().record(record, num_bytes * self.size_scale)
+        return to_ns(num_bytes * self.byte_s)
+
+    def _busy_clocks(self) -> list[DiskClock]:
+        # In a resumed run, another process may have been saved at a later instant.
+        now_ns = self.loop.time_ns()
+        return [c for c in (self, *self.beside) if c.began_ns <= now_ns < c.until_ns]
+
+    def _free_ns(self) -> int:
+        """Return when the requests that the site's processes wait for are done."""
+        ends_ns = [clock._waits_until_ns for clock in (self, *self.beside)]
+        return max(self.loop.time_ns(), *ends_ns)
+
+    def start(self, record: str, num_bytes: float) -> None:
+        """Begin a request in the background, after the site's earlier ones."""
+        start_ns = max([self._free_ns(), *(clock.until_ns for clock in self._busy_clocks())])
+        self.began_ns = self.loop.time_ns()
+        self.until_ns = start_ns + self._charge(record, num_bytes)
+
+    def interpose(self, record: str, num_bytes: int) -> None:
+        """Read or write the update log, which delays this process's request in the background."""
+        duration_ns = self._charge(record, num_bytes)
+        if self.is_busy:
+            self.until_ns += duration_ns
+
+    def abandon(self) -> None:
+        """End the process's requests unfinished."""
+        self.until_ns = self._waits_until_ns = 0
+
+    def request(self, record: str, num_bytes: float) -> int:
+        """Begin a request that the process will `wait` for, and return when it is done."""
+        duration_ns = self._charge(record, num_bytes)
+        for clock in self._busy_clocks():
+            clock.until_ns += duration_ns
+        self._waits_until_ns = self._free_ns() + duration_ns
+        return self._waits_until_ns
+
+    async def wait(self) -> None:
+        """Wait for the process's requests, but for that in the background."""
+        await self._wait_until(self._waits_until_ns)
+
+    async def finish(self) -> None:
+        """Wait for the request in the background."""
+        while self.is_busy:
+            await self._wait_until(self.until_ns)
+
+    async def _wait_until(self, end_ns: int) -> None:
+        while (left_ns := end_ns - self.loop.time_ns()) > 0:
+            pause_ns = min(left_ns, _ALIVE_EVERY_NS)
+            await sleep_until_ns(self.loop.time_ns() + pause_ns)
+            self.progress().record(DISK_WAIT_S, pause_ns / 1e9)
+            self.progress().count()  # as a real process reports, so that it is not evicted
+
+
+@dataclass
+class SimUpdateStore:
+    """A `LogStore` in memory, whose writes keep the disk busy; a busy one takes no snapshot.
+
+    Args:
+        memory: that of the log of the disk's present process.
+    """
+
+    clock: DiskClock
+    busy_until_s: float = 0.0
+    contents: dict[str, Tensor] = field(default_factory=dict)  # by the entries' names
+    limit_bytes: float = math.inf
+    memory: LogMemory = field(default_factory=LogMemory)
+
+    def now_s(self) -> float:
+        return self.clock.loop.time()
+
+    def byte_s(self) -> float:
+        return self.clock.byte_s
+
+    def end_process(self) -> None:
+        """Lose what the log has only in memory."""
+        self.memory = LogMemory()
+
+    def entries(self) -> list[LogEntry]:
+        return list(map(LogEntry.named, self.contents))
+
+    def accepts(self, entry: LogEntry) -> bool:
+        backlog_s = self.busy_until_s - self.now_s()
+        return bool(entry.num_updates) or backlog_s < self._write_s(entry) / 2
+
+    def _write_s(self, entry: LogEntry) -> float:
+        return entry.num_bytes * self.byte_s()
+
+    def write(self, entry: LogEntry, content: Tensor) -> None:
+        self.busy_until_s = max(self.busy_until_s, self.now_s()) + self._write_s(entry)
+        self.clock.interpose(LOG_BYTES, entry.num_bytes)
+        self.contents[entry.name] = content
+
+    def read(self, entry: LogEntry) -> Tensor | None:
+        return self.contents.get(entry.name)
+
+    def remove(self, entry: LogEntry) -> None:
+        self.contents.pop(entry.name, None)
 
 
 class SaveRounds(NamedTuple):

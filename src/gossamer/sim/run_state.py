@@ -40,8 +40,7 @@ from gossamer.runtime.performance.goodput import SiteTime
 from gossamer.runtime.progress import Progress
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
-from gossamer.sim.disk_clock import DiskClock
-from gossamer.sim.disks import Disk, SaveRounds
+from gossamer.sim.disks import Disk, DiskClock, SaveRounds
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener
@@ -228,7 +227,7 @@ class RunState:
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
-        self.owners = self.membership.owners  # see `sim.owners`
+        self.owners = self.membership.owners  # see `sim.coordinator`
         self._begin_watching(num_peers)
 
     def _begin_tracking_workers(self) -> None:

@@ -1,10 +1,14 @@
-"""`simulate`: one simulated run of one method, from settings to summary."""
+"""`simulate`: one simulated run of one method, from settings to summary.
+
+`simulate_together` does several such runs at once, whose workers all compute in one pass.
+"""
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -40,7 +44,7 @@ from gossamer.runtime.performance.verdict import verdict_of
 from gossamer.sim.best_model import read_best
 from gossamer.sim.checkpoint import load_checkpoint, saved_method
 from gossamer.sim.compute import Timing
-from gossamer.sim.costs import costs_of
+from gossamer.sim.ending import costs_of
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener, NullListener, StopFlag
 from gossamer.sim.network.links import Network
@@ -56,6 +60,7 @@ from gossamer.training.trial_export import check_export
 
 if TYPE_CHECKING:
     from pandas import DataFrame
+
 
 SCHEMA_VERSION = 1
 EVALUATIONS = (
@@ -532,3 +537,32 @@ def _explain(error: GossamerError, run: RunState) -> None:
     faults = "; ".join(plan) if plan else "none"
     error.add_note(f"fault plan: {faults}")
     error.add_note("last events:\n" + run.trace.tail())
+
+
+def simulate_together(runs: Sequence[Mapping[str, Any]]) -> list[SimulationResult | GossamerError]:
+    """Return what `simulate(**run, batched=True)` returns for each run, or the error that ended it.
+
+    Runs of one model that differ in seed, method or learning rate share each pass, which for small
+    models takes little longer than that of one run. Others have passes of their own. Results equal
+    those of single runs to rounding; the same runs together give the same bits.
+
+    Args:
+        runs: arguments of `simulate`. Each has a task object of its own.
+    """
+    stop = StopFlag()
+    joint = JointPass(len(runs))
+
+    def one(run: Mapping[str, Any]) -> SimulationResult | GossamerError:
+        with joint.turn():
+            try:
+                return simulate(**{"stop": stop, **run, "batched": joint})
+            except GossamerError as error:
+                return error
+
+    with light_collector(), ThreadPoolExecutor(max(1, len(runs))) as threads:
+        futures = [threads.submit(one, run) for run in runs]
+        try:
+            return [future.result() for future in futures]
+        except BaseException:
+            stop.request()  # the others end with their rounds, and the pool waits for them
+            raise

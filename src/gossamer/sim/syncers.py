@@ -23,8 +23,8 @@ from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import SavedProcess
 from gossamer.sim.clock import end_of_instant, sleep_until_ns
 from gossamer.sim.context import new_context
+from gossamer.sim.coordinator import SimOwners
 from gossamer.sim.faults.schedule import Crash
-from gossamer.sim.owners import SimOwners
 from gossamer.sim.run_state import Absence, RunState
 
 _CRASHED = "crashed"

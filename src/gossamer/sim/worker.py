@@ -1,5 +1,9 @@
-"""One process of a simulated worker, which takes part in a run as in the cluster runtime."""
+"""One process of a simulated worker, which takes part in a run as in the cluster runtime.
 
+Its peers read its update norms without delay (`SimNormBoard`).
+"""
+
+import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any
@@ -15,6 +19,7 @@ from gossamer.errors import OutOfSync
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.ending.model_agreement import agree_on_model
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
+from gossamer.runtime.guard.history import PeerNorms
 from gossamer.runtime.measure.data_balance import DatasetSize
 from gossamer.runtime.measure.site_shares import SiteWork
 from gossamer.runtime.membership.protocol import (
@@ -24,6 +29,7 @@ from gossamer.runtime.membership.protocol import (
     LeaveRequest,
     ReassignRequest,
     Report,
+    UpdateNorms,
     View,
     WatchRequest,
 )
@@ -39,13 +45,44 @@ from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.context import new_context, patience_of
 from gossamer.sim.coordinator import SimCoordinator
-from gossamer.sim.disk_clock import CHECKPOINT_BYTES, MODEL_BYTES
-from gossamer.sim.disks import checkpoint_bytes
+from gossamer.sim.disks import CHECKPOINT_BYTES, MODEL_BYTES, checkpoint_bytes
 from gossamer.sim.network.transport import SimEndpoint
-from gossamer.sim.norm_board import SimNormBoard
 from gossamer.sim.run_state import RunState
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import Replica
+
+
+class SimNormBoard:
+    """Implements `gossamer.runtime.guard.history.NormBoard` for one worker."""
+
+    is_timed = True
+
+    def __init__(self, run: RunState, worker: int) -> None:
+        self._run = run
+        self._worker = worker
+
+    def publish(self, norms: UpdateNorms, *, is_urgent: bool) -> None:
+        self._run.stats[self._worker].update_norms = norms
+        self._run.new_norms.set()
+        self._run.new_norms.clear()
+
+    async def read(self) -> list[PeerNorms]:
+        stats = self._run.stats
+        return [
+            PeerNorms(
+                stats[seat.worker].update_norms or UpdateNorms(),
+                is_running=seat.phase == "running",
+                trains=stats[seat.worker].trainings > 0,
+            )
+            for seat in self._run.membership.seats
+            if seat.role == "worker" and seat.worker != self._worker
+            if seat.phase in ("running", "finished")
+        ]
+
+    async def changed(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._run.spec.report_every_s):
+                await self._run.new_norms.wait()
 
 
 class SimWorker(Worker):

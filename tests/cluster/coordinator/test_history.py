@@ -22,11 +22,10 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.core import tracking
 from gossamer.errors import ConfigError
 from gossamer.report.cluster_view import held_out_line, newest_events
-from gossamer.report.followed import FollowedRun, read_runs, stored_history
-from gossamer.report.history import RunHistory
-from gossamer.report.history_figures import history_plots
-from gossamer.report.page import Page
-from gossamer.report.records import BLOCKED, HIDDEN, TRAINING
+from gossamer.report.drawing.history_figures import history_plots
+from gossamer.report.drawing.page import Page
+from gossamer.report.reading.history import FollowedRun, RunHistory, read_runs, stored_history
+from gossamer.report.reading.records import BLOCKED, HIDDEN, TRAINING
 from gossamer.runtime.membership.protocol import EventBatch, MalformedMessage, decode, encode
 from harnesses.coordinators import RECIPE, Worker, running
 from harnesses.drawings import check_drawings

@@ -16,8 +16,8 @@ from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.progress_lines import position_of
 from gossamer.core.units import format_duration
 from gossamer.report.cluster_view import ClusterView
-from gossamer.report.followed import FollowedRun, read_runs
-from gossamer.report.time_left import RoundTimer
+from gossamer.report.reading.history import FollowedRun, read_runs
+from gossamer.report.reading.time_left import RoundTimer
 from gossamer.runtime.membership.protocol import TransferState
 from gossamer.runtime.membership.records import MemberRecord
 from gossamer.runtime.performance.costs import Tally, Workload
@@ -91,7 +91,7 @@ async def test_all_figures_agree_and_are_near_the_truth_after_a_slow_start_and_a
 ) -> None:
     monkeypatch.setattr(history, "_AGES_EVERY_S", 0.0)  # by the wall clock
     # A process does not see its own lock on the store.
-    monkeypatch.setattr("gossamer.report.followed.is_in_use", lambda _: True)
+    monkeypatch.setattr("gossamer.report.reading.history.is_in_use", lambda _: True)
     clock = ManualClock()
     estimates: dict[int, float] = {}
     forecasts: dict[int, str] = {}

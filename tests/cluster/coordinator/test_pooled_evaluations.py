@@ -16,7 +16,7 @@ from gossamer.cluster.coordinator.monitoring.history import History
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.record.fold import RunFold
 from gossamer.program.engine.evaluation import sums_of
-from gossamer.report.history import RunHistory
+from gossamer.report.reading.history import RunHistory
 from gossamer.runtime.measure.pooled import pool
 
 

@@ -24,8 +24,10 @@ from gossamer.sim.clock import NS_PER_S, VirtualLoop
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
-from gossamer.sim.network.links import Flow, Network, SimNetwork
-from gossamer.sim.network.sharing import (
+from gossamer.sim.network.links import (
+    Flow,
+    Network,
+    SimNetwork,
     _max_min_rates_scalar,
     _max_min_rates_vectorised,
     max_min_rates,

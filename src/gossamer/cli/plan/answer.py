@@ -21,11 +21,10 @@ from gossamer.core.units import (
 )
 from gossamer.lab.plan.decision import ALONE, Change, Decision, DroppedSite, faster_without_loss
 from gossamer.lab.plan.estimate import Alone, RunEstimate, estimate_or_reason, evidence_name
-from gossamer.lab.plan.evidence import LIKE_DILOCO
+from gossamer.lab.plan.evidence import LIKE_DILOCO, token_factors
 from gossamer.lab.plan.fewer_sites import FewerSites
 from gossamer.lab.plan.needs import SyncerNeeds
 from gossamer.lab.plan.question import PlannedSite, Question
-from gossamer.lab.plan.scaling import token_factors
 from gossamer.lab.plan.start import Start
 from gossamer.methods import AUTO_PRESETS, PRESETS, RECOMMENDED
 from gossamer.report.tables import plain_table

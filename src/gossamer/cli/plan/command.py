@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from gossamer.lab.plan.fewer_sites import FewerSites
     from gossamer.lab.plan.question import Question
     from gossamer.lab.plan.start import Start
-    from gossamer.report.sweep_plot import Sweep
+    from gossamer.report.drawing.sweep_plot import Sweep
 
 # The command's parameters, by their names in Python.
 _OF_SHORT_PLAN = ("steps", "step_time", "divided_step_time", "hosts", "gpus", "cores")
@@ -400,9 +400,15 @@ def _answer(
     question: Question, methods: list[str] | None, start: str | None, *, show_all: bool, json: bool
 ) -> None:
     from gossamer.cli.plan import answer
-    from gossamer.lab.plan.decision import best_for, choose_sites, decide
+    from gossamer.lab.plan.decision import (
+        SEARCHED,
+        best_for,
+        choose_sites,
+        decide,
+        preset_estimate,
+        searched,
+    )
     from gossamer.lab.plan.estimate import RunEstimate, all_methods, bottlenecks
-    from gossamer.lab.plan.search import SEARCHED, preset_estimate, searched
     from gossamer.methods import RECOMMENDED
     from gossamer.report.tables import stdout_console
 
@@ -546,8 +552,8 @@ def _sweep(
 ) -> None:
     from gossamer.lab.plan.evidence import METHODS_WITH_LOSSES
     from gossamer.lab.plan.sweep import parse_sweep
+    from gossamer.report.drawing.sweep_plot import Sweep, sweep_as_svg, sweep_in_terminal
     from gossamer.report.run_folder import write_file
-    from gossamer.report.sweep_plot import Sweep, sweep_as_svg, sweep_in_terminal
     from gossamer.report.tables import stdout_console
 
     key, values, labels = parse_sweep(text)

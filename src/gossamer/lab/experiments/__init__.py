@@ -2,7 +2,6 @@
 
 `single` simulates one run. `runner` simulates the entries of a comparison in turn, in parallel
 processes or as Ray tasks, with identical results. `tuning` is a comparison in the folder `tries`.
-`pool` computes the cells of a table in several processes.
-
-May import `launch`, `reproduce`, `report` and the layers below them, but not `commands`.
+`pool` computes the cells of a table in several processes, and `demo` has the rows of
+`gossamer demo`.
 """

@@ -3,6 +3,10 @@
 One smooth rule carries them over to a planned run. DiLoCo's extra loss is a power law in the inner
 steps and the workers, through three runs of arXiv:2606.22768. Another method's is a multiple of
 that, as in the papers that compare the two. A method without such evidence gets no estimate.
+
+Extra loss becomes extra tokens by the published fits of the Chinchilla scaling law.
+A model of N parameters has the loss `E + A / N^alpha + B / D^beta` after D tokens. A method whose
+loss is higher by some share needs more tokens for the same loss; the two fits give a range.
 """
 
 import math
@@ -11,7 +15,6 @@ from functools import cache
 from typing import Any
 
 from gossamer.core.units import Range, format_count
-from gossamer.lab.plan.scaling import token_factors
 
 INNER_STEPS_MAX = 1500
 WORKERS_MAX = 48
@@ -30,6 +33,42 @@ _SHORT_STEPS_MAX = 4800  # about a quarter of that
 # In a run with enough rounds, still fewer inner steps are not assumed to lower the loss.
 _INNER_STEPS_MIN, _ROUNDS_ENOUGH = 15, 100
 _ABOUT = 1.5  # a published run with 8 workers speaks for 12
+
+
+@dataclass(frozen=True, slots=True)
+class ScalingLaw:
+    """One fit: E, A, alpha, B and beta."""
+
+    floor: float
+    size_scale: float
+    size_exponent: float
+    token_scale: float
+    token_exponent: float
+
+    def token_factor(self, increase: float, parameters: float, tokens: float) -> float:
+        """Return the factor on the tokens that makes up for a loss that is `increase` higher.
+
+        Infinite where even endless training leaves more loss. Never below 1: a single published run
+        is no reason to train on fewer tokens.
+        """
+        limit = self.floor + self.size_scale / math.pow(parameters, self.size_exponent)
+        reducible = self.token_scale / math.pow(tokens, self.token_exponent)
+        allowed = (limit + reducible) / (1 + increase) - limit
+        if allowed <= 0:
+            return math.inf
+        return math.pow(reducible / allowed, 1 / self.token_exponent) if increase > 0 else 1.0
+
+
+LAWS = (
+    ScalingLaw(1.69, 406.4, 0.34, 410.7, 0.28),  # Hoffmann et al. 2022, arXiv:2203.15556
+    ScalingLaw(1.8172, 482.01, 0.3478, 2085.43, 0.3658),  # Besiroglu et al. 2024, arXiv:2404.10102
+)
+
+
+def token_factors(increase: float, parameters: float, tokens: float) -> Range:
+    """Return the range of `ScalingLaw.token_factor` over the fits."""
+    factors = [law.token_factor(increase, parameters, tokens) for law in LAWS]
+    return Range(min(factors), max(factors))
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,8 +5,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from gossamer.cluster.probe.findings import Finding
-from gossamer.lab.plan.by_steps import ShortPlan, question_by_steps, short_plan
-from gossamer.lab.plan.launch_times import FIRST_LOGINS_S, download_s
+from gossamer.lab.plan.by_steps import (
+    FIRST_LOGINS_S,
+    ShortPlan,
+    question_by_steps,
+    short_plan,
+    time_to_download_s,
+)
 from gossamer.lab.plan.links import network_of_pairs
 from gossamer.lab.plan.model import PARAMETERS_MIN
 from gossamer.lab.plan.question import CORES_MIN, Question
@@ -106,5 +111,5 @@ def choice_of(question: Question, plan: ShortPlan, trial: Trial) -> Choice:
     if fewer and fewer.times_s.middle <= times_s.middle and len(fewer.sites) > 1:
         question = question.without_sites([i for i, h in enumerate(hosts) if h not in fewer.sites])
         hosts, factors, times_s, _ = fewer
-    total_s = plan.start_s + times_s.middle + download_s(question)
+    total_s = plan.start_s + times_s.middle + time_to_download_s(question)
     return Choice(hosts, factors.middle, total_s, alone)

@@ -8,7 +8,7 @@ from typing import Literal
 from gossamer.lab.plan.estimate import RunEstimate, estimate
 from gossamer.lab.plan.links import changed
 from gossamer.lab.plan.question import Question
-from gossamer.sim.network import tcp
+from gossamer.sim.network import paths as tcp
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network

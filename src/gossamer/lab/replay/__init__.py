@@ -6,7 +6,7 @@ each event waits until its sender has computed the payload again. So only the re
 written a tape can replay it.
 
 - `tapes` reads the tapes, and `conductor` runs a replay.
-- `player` runs one process, `replayer` feeds it the taped answers, and `messages` passes payloads.
+- `player` runs one process, and `replayer` feeds it the taped answers and its peers' payloads.
 - `faults` turns the failures on the tapes into a fault plan for the simulator.
 
 May import `sim`, `cluster` and the layers below them.

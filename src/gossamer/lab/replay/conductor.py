@@ -17,8 +17,8 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.model.averaging import Vectors
 from gossamer.decoupled.anchored_average import Anchored
 from gossamer.errors import GossamerError, RunFailed, kind_of
-from gossamer.lab.replay.messages import MessageStore
 from gossamer.lab.replay.player import Player, StartStates
+from gossamer.lab.replay.replayer import MessageStore
 from gossamer.lab.replay.tapes import TapedPart
 from gossamer.sim.clock import VirtualLoop
 

@@ -15,8 +15,7 @@ from gossamer.comm.state import below, settle
 from gossamer.decoupled.anchored_average import Anchored
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import GossamerError, RunFailed
-from gossamer.lab.replay.messages import MessageStore, PartId, StoreEndpoint
-from gossamer.lab.replay.replayer import TapeReplayer
+from gossamer.lab.replay.replayer import MessageStore, PartId, StoreEndpoint, TapeReplayer
 from gossamer.lab.replay.tapes import Reader, TapedPart
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.membership.member_log import MemberLog

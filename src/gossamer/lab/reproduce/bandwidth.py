@@ -17,9 +17,9 @@ from gossamer.methods.data_parallel import DataParallel
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
+from gossamer.sim.context import FORWARD_SHARE
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
-from gossamer.sim.trainer import FORWARD_SHARE
 
 UTILISATIONS = (0.5, 0.75, 0.9, 0.95, 0.99)
 PARAMETERS = 5e9

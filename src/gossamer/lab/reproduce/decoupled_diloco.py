@@ -1,8 +1,16 @@
 """Decoupled DiLoCo (arXiv:2604.21428): losses with unequal hardware, and of its variants."""
 
-from gossamer.lab.reproduce.findings import PaperSetting, PublishedTable, Races, long_contest
+from gossamer.lab.reproduce.findings import (
+    ALONE,
+    DATA_PARALLEL,
+    DILOCO,
+    OUTER,
+    PaperSetting,
+    PublishedTable,
+    Races,
+    long_contest,
+)
 from gossamer.lab.reproduce.race import Entrant
-from gossamer.lab.reproduce.text import ALONE, DATA_PARALLEL, DILOCO, OUTER
 from gossamer.lab.reproduce.tuned import Contender
 
 _DECOUPLED = Contender("Decoupled DiLoCo", "decoupled_diloco:due_steps=2", OUTER)

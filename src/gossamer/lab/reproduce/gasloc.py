@@ -8,6 +8,9 @@ import numpy as np
 
 from gossamer.comm.mixing.topologies import mixing_graph, parse_topology
 from gossamer.lab.reproduce.findings import (
+    ALONE,
+    DILOCO,
+    OUTER,
     Findings,
     Order,
     PaperSetting,
@@ -16,7 +19,6 @@ from gossamer.lab.reproduce.findings import (
     long_contest,
 )
 from gossamer.lab.reproduce.race import Entrant
-from gossamer.lab.reproduce.text import ALONE, DILOCO, OUTER
 from gossamer.lab.reproduce.tuned import Contender
 from gossamer.methods import DiLoCo, GASLoC, Method
 from gossamer.runtime.measure.settings import Measure

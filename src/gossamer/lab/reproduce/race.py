@@ -14,7 +14,7 @@ from gossamer.lab.reproduce.results import PlannedRun, Results
 from gossamer.lab.reproduce.tuned import TunedComparison
 from gossamer.recipe.loading import Recipe, with_changes, with_one_worker
 from gossamer.recipe.validation import prepare
-from gossamer.report.statistics import SeedMean
+from gossamer.report.over_seeds import SeedMean
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import simulate
 

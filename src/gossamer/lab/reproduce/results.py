@@ -16,8 +16,7 @@ from gossamer.recipe.loading import Recipe
 from gossamer.recipe.validation import prepare
 from gossamer.runtime.measure.sensitivity import sensitivity_of
 from gossamer.sim.listener import StopFlag
-from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.sim.together import simulate_together
+from gossamer.sim.simulate import SimulationResult, simulate, simulate_together
 from gossamer.stored.settings import method_in_key
 
 _KEPT = ("eval_loss", "eval_accuracy", "consensus_l2", "bytes_sent", "time_s", "utilization")

@@ -18,7 +18,7 @@ from gossamer.lab.reproduce.results import (
 )
 from gossamer.recipe.loading import Recipe, variant, with_changes, with_one_worker
 from gossamer.recipe.validation import prepare
-from gossamer.report.statistics import SeedMean
+from gossamer.report.over_seeds import SeedMean
 from gossamer.runtime.measure.settings import Measure
 
 RATE_STEP = 1.3  # between the learning rates of neighbouring trials

@@ -26,8 +26,8 @@ from pydantic import Field, model_validator
 from gossamer.core.checks import FAULTS_PER_HOUR_MAX
 from gossamer.core.settings import Settings
 from gossamer.core.units import Count, Duration
+from gossamer.sim.clock import to_ns
 from gossamer.sim.faults.timeline import Timeline, Window, exponential_ns
-from gossamer.sim.scheduled import to_ns
 
 YEAR_S = 365.0 * 86400.0
 

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from typing import NamedTuple
 
 from gossamer.core.seeding import derive_seed
-from gossamer.sim.scheduled import to_ns
+from gossamer.sim.clock import to_ns
 
 SPAN = 1 << 63
 draw = functools.lru_cache(maxsize=1 << 14)(derive_seed)  # uniform in [0, SPAN)

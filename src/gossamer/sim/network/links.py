@@ -9,29 +9,145 @@ what is left of a transfer in units of rate times time. So results are exact, do
 order in which flows are listed, and planning again without a cause changes nothing. That is why
 a snapshot can be taken at any instant without disturbing the run.
 
-There are no queues: a transfer fails when it has not moved for one keepalive.
+There are no queues: a transfer fails when it has not moved for one keepalive. `RateMeter` gives the
+rate that payload achieves on each path while it is under way, as a real receiver sees it.
+
+The shares are found by progressive filling.
+Source: D. Bertsekas and R. Gallager, "Data Networks", 2nd ed., 1992, section 6.5.2.
 """
 
 import heapq
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 
-from gossamer.errors import (
-    CommError,
-    InvariantViolated,
-    LinkFailed,
-    PayloadCorrupt,
-    check,
-)
+import numpy as np
+
+from gossamer.errors import CommError, InvariantViolated, LinkFailed, PayloadCorrupt, check
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.faults.schedule import FaultPlan, happens
 from gossamer.sim.network.flow import WORK_PER_BYTE, Flow, FlowState
 from gossamer.sim.network.paths import SimPaths
-from gossamer.sim.network.rates import RateMeter
 from gossamer.sim.network.settings import FailureUnit, Network, PairLink, WorkerLink
-from gossamer.sim.network.sharing import max_min_rates
 
+_VECTORISE_ABOVE = 32  # distinct paths; below, plain Python is faster than numpy
 __all__ = ["FailureUnit", "Flow", "Network", "PairLink", "SimNetwork", "WorkerLink"]
+
+
+def max_min_rates(links: Sequence[tuple[int, ...]], capacity: Sequence[int]) -> list[int]:
+    """Max-min fair integer rates by progressive filling.
+
+    Args:
+        links: per flow, the indices of the links that it uses (at least one).
+        capacity: per link.
+
+    All rates rise together until a link is full; its flows keep what they have, the others rise
+    further. Shares are rounded down, so a link can keep up to (number of its flows - 1) units
+    unused.
+    """
+    if len(links) <= 1:
+        return [min(capacity[link] for link in used) for used in links]
+    if len(set(links)) > _VECTORISE_ABOVE:
+        return _max_min_rates_vectorised(links, capacity)
+    return _max_min_rates_scalar(links, capacity)
+
+
+def _max_min_rates_scalar(links: Sequence[tuple[int, ...]], capacity: Sequence[int]) -> list[int]:
+    rising = Counter(links)  # flows on the same path get the same rate
+    count: dict[int, int] = {}
+    for path, flows in rising.items():
+        for link in path:
+            count[link] = count.get(link, 0) + flows
+    left = {link: capacity[link] for link in count}
+    rates = {}
+    while rising:
+        shares = {link: left[link] // flows for link, flows in count.items() if flows}
+        level = min(shares.values())
+        full = {link for link, share in shares.items() if share == level}
+        for path in [path for path in rising if not full.isdisjoint(path)]:
+            flows = rising.pop(path)
+            rates[path] = level
+            for link in path:
+                left[link] -= level * flows
+                count[link] -= flows
+    return [rates[path] for path in links]
+
+
+def _max_min_rates_vectorised(
+    links: Sequence[tuple[int, ...]], capacity: Sequence[int]
+) -> list[int]:
+    num_links, width = len(capacity), max(map(len, links))
+    nowhere = num_links  # pads the flows that use fewer links
+    padded = [used + (nowhere,) * (width - len(used)) for used in links]
+    links_FK = np.array(padded, dtype=np.int64)  # flows x links of a flow
+    left = np.array([*capacity, 0], dtype=np.int64)
+    rates = np.zeros(len(links), dtype=np.int64)
+    rising = np.arange(len(links))
+    while rising.size:
+        count = np.bincount(links_FK[rising].ravel(), minlength=num_links + 1)
+        count[nowhere] = 0
+        shares = np.where(count > 0, left // np.maximum(count, 1), np.iinfo(np.int64).max)
+        level = shares.min()
+        full = (shares == level)[links_FK[rising]].any(axis=1)
+        settled = rising[full]
+        rates[settled] = level
+        left -= level * np.bincount(links_FK[settled].ravel(), minlength=num_links + 1)
+        rising = rising[~full]
+    result: list[int] = rates.tolist()
+    return result
+
+
+@dataclass(slots=True)
+class _Path:
+    flows: int = 0  # under way; their common time counts once
+    counted_ns: int = 0
+    num_bytes: float = 0.0
+    busy_ns: float = 0.0
+
+
+class RateMeter:
+    """Sums the bytes and the busy time of each path."""
+
+    def __init__(self) -> None:
+        self._paths: defaultdict[tuple[int, int], _Path] = defaultdict(_Path)
+        self._counted: dict[Flow, int] = {}  # bytes of the flows under way
+
+    def begin(self, flow: Flow) -> None:
+        """Note that a flow is under way."""
+        if flow.traffic.is_scaled:
+            path = self._paths[flow.src, flow.dst]
+            if not path.flows:
+                path.counted_ns = flow.started_ns
+            path.flows += 1
+            self._counted[flow] = 0
+
+    def end(self, flow: Flow, now_ns: int) -> None:
+        """Note that a flow has ended."""
+        if flow in self._counted:
+            self._count(flow, now_ns)
+            self._paths[flow.src, flow.dst].flows -= 1
+            del self._counted[flow]
+
+    def _count(self, flow: Flow, now_ns: int) -> None:
+        path, moved = self._paths[flow.src, flow.dst], flow.bytes_moved(now_ns)
+        if flow.stalled_ns < 0:  # a link that is down is not a slow one
+            path.num_bytes += moved - self._counted[flow]
+            path.busy_ns += now_ns - path.counted_ns
+        self._counted[flow] = moved
+        path.counted_ns = now_ns
+
+    def take(self, now_ns: int) -> dict[tuple[int, int], float]:
+        """Return the bytes per second of each path; from now on, their past counts half."""
+        for flow in self._counted:
+            self._count(flow, now_ns)
+        rates = {}
+        for pair, path in self._paths.items():
+            if path.busy_ns and path.num_bytes:
+                rates[pair] = 1e9 * path.num_bytes / path.busy_ns
+            path.num_bytes /= 2
+            path.busy_ns /= 2
+        return rates
 
 
 class SimNetwork:

@@ -3,20 +3,59 @@
 A direct path uses its source's upload, its destination's download, and perhaps a narrower link of
 its own. A relayed path is two such legs, to the relay and from it, which a transfer uses at the
 same time: the relay passes bytes on as they come.
+
+Distance costs what it costs TCP, with the default settings of Linux and packets of 1500 bytes.
+A connection begins with a window of ten packets, and does so again after a pause. The windows of
+Reno and CUBIC under loss are those of RFC 8312, section 5.1.
 """
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from gossamer.sim.clock import to_ns
-from gossamer.sim.network import tcp
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.settings import BANDWIDTH_MAX, Network, PairLink, RelayLink, WorkerLink
 
+SEGMENT_BYTES = 1460
+INITIAL_WINDOW_BYTES = 10 * SEGMENT_BYTES
+WINDOW_BYTES = 4 << 20
+"""What one connection can have under way: the largest send buffer, `net.ipv4.tcp_wmem`."""
 LARGE_ABOVE_BYTES = 1 << 20
 """The size above which a payload loses the whole startup of its path."""
 
 Pair = tuple[int, int]
+
+
+def window_rate(connections: int, round_trip_s: float) -> float:
+    """Return the bytes per second that the windows of so many connections allow."""
+    return connections * WINDOW_BYTES / round_trip_s
+
+
+def slow_start_trips(num_bytes: float) -> float:
+    """Return the round trips that are lost until so many bytes have left, or can be under way.
+
+    The window doubles in each round trip. Before it is W, it has carried W in all: the work of one
+    round trip, which is not lost.
+    """
+    return math.log2(max(1.0, num_bytes / (2 * INITIAL_WINDOW_BYTES)))
+
+
+def tcp_startup_s(rate: float, round_trip_s: float) -> float:
+    """Return what a large transfer loses to slow start after a pause.
+
+    Args:
+        rate: bytes per second of its path. Connections that share it start side by side.
+    """
+    return round_trip_s * slow_start_trips(min(rate * round_trip_s, WINDOW_BYTES))
+
+
+def tolerated_loss(rate: float, connections: int, round_trip_s: float) -> float:
+    """Return the share of lost packets above which so many connections cannot keep a rate."""
+    window = rate * round_trip_s / connections / SEGMENT_BYTES
+    reno = (1.2 / window) ** 2
+    cubic = round_trip_s * math.pow(1.054 / window, 4 / 3)
+    return min(1.0, max(reno, cubic))
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +84,7 @@ class SimPath:
             return 0  # a receiver grants room ahead, so no payload waits for an answer
         if num_bytes > LARGE_ABOVE_BYTES:
             return self.startup_ns
-        return min(self.startup_ns, round(tcp.slow_start_trips(num_bytes) * 2 * self.latency_ns))
+        return min(self.startup_ns, round(slow_start_trips(num_bytes) * 2 * self.latency_ns))
 
 
 class SimPaths(dict[Pair, SimPath]):
@@ -116,10 +155,10 @@ class SimPaths(dict[Pair, SimPath]):
         round_trip_s = 2 * latency_ns / 1e9
         has_tcp = self._connections is not None and latency_ns > 0
         if has_tcp and (given is None or given.limit is None):  # a measured rate includes it
-            windows = tcp.window_rate(self._connections or 1, round_trip_s)
+            windows = window_rate(self._connections or 1, round_trip_s)
             links.append(self._new_link(min(windows, BANDWIDTH_MAX)))
         rate = min(self.capacity[link] for link in links)
-        startup_s = tcp.startup_s(rate / RATE_PER_BYTE_PER_S, round_trip_s) if has_tcp else 0.0
+        startup_s = tcp_startup_s(rate / RATE_PER_BYTE_PER_S, round_trip_s) if has_tcp else 0.0
         if given is not None and given.startup is not None:
             startup_s = given.startup
         return SimPath(tuple(links), rate, latency_ns, to_ns(startup_s), via)

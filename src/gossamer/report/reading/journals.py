@@ -1,20 +1,162 @@
-"""The journals of a run's processes, gathered from folders and folded on one timeline."""
+"""The journals of a run's processes, gathered from folders and folded on one timeline.
 
-from collections.abc import Iterator, Sequence
+The processes' own clocks differ, so `set_clocks` finds that timeline.
+
+Of long journals a report reads only some rounds, so that its memory does not grow with the run. A
+first pass chooses rounds without parsing the lines, and a second parses only those. All journals
+are read at the same rounds and their totals are cumulative, so the fold of these rounds is exact.
+"""
+
+import math
+import re
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.record.fold import Event, RunFold
+from gossamer.core.files.metrics_file import MetricsFile
 from gossamer.core.files.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB
+from gossamer.core.metrics import thinned
 from gossamer.events import ENDINGS, INCIDENTS
-from gossamer.report.long_journals import JournalReader
 from gossamer.report.run_folder import read_json_object
-from gossamer.report.timeline import Timeline, set_clocks
 from gossamer.stored.runs import completed_journal
 
+ROUNDS_MAX = 5000  # of a journal that is read whole
+_NEWEST = 100  # points of a curve that all stay
+
+_Point = tuple[int, float]  # the round, and its loss
+
+_KIND = re.compile(rb'"kind": "(\w+)"')
+_ROUND = re.compile(rb'"(?:round|merge|to_round)": (\d+)')
+_WORKER = re.compile(rb'"worker": (\d+)')
+_LOSS = re.compile(rb'"(?:train_loss|eval_loss|loss_sum|loss|l2)": (-?\d+(?:\.\d+)?(?:e[-+]\d+)?)')
+_CURVES = (b"round", b"reported", b"merged", b"measure", b"held_out", b"disagreement")
+_PERIODIC = (*_CURVES, b"activity", b"checkpoint")
+_BREAKS = (b"start", b"started", b"joined", b"lost", b"rollback", b"stopped", b"failed", b"end")
+Life = Sequence[dict[str, Any]]  # the events of one process
 _Fed = tuple[float, int | None, Event]  # the coordinator's time, the peer id, the event
+
+
+class JournalReader:
+    """Reads journals whole, except the long ones in `folders`.
+
+    Of those it takes the newest rounds, the ones around a restart or rollback, and of each earlier
+    stretch the last and that with the highest loss. Events that are not periodic all stay.
+    """
+
+    def __init__(self, folders: Iterable[Path] = ()) -> None:
+        paths = {folder.resolve() for folder in folders}
+        self._num_spans = max(16, min(256, 2048 // max(1, len(paths))))
+        self._rounds: set[int] = set()
+        self._scanned: dict[Path, int] = {}  # the number of lines of each long journal
+        for path in paths:
+            self._choose(path)
+
+    def is_thinned(self, folder: Path) -> bool:
+        """Return whether rounds of a journal are left out."""
+        return folder.resolve() in self._scanned
+
+    def read(self, folder: Path) -> list[dict[str, Any]]:
+        """Return a journal's events. Raises as `MetricsFile.read` does."""
+        num_scanned = self._scanned.get(folder.resolve(), 0)  # a running process has added more
+
+        def skips(number: int, line: bytes) -> bool:
+            if number > num_scanned or _found(_KIND, line) not in _PERIODIC:
+                return False
+            index = _found(_ROUND, line)
+            return index is not None and int(index) not in self._rounds
+
+        return list(MetricsFile(folder).read(skips))
+
+    def _choose(self, folder: Path) -> None:
+        curves: dict[object, list[_Point]] = defaultdict(list)
+        unbroken: set[object] = set()  # the curves with a point since the last break
+        is_long, num_lines = False, 0
+        for line in MetricsFile(folder).lines():
+            num_lines += 1
+            kind = _found(_KIND, line)
+            if kind in _BREAKS:
+                self._rounds.update(points[-1][0] for points in curves.values())
+                self._rounds.update(map(int, _ROUND.findall(line)))
+                unbroken.clear()
+            elif kind in _CURVES and (index := _found(_ROUND, line)):
+                curve = kind if kind == b"round" else (kind, _found(_WORKER, line))
+                if curve not in unbroken:
+                    unbroken.add(curve)
+                    self._rounds.update((int(index) - 1, int(index)))
+                curves[curve].append((int(index), float(_found(_LOSS, line) or math.inf)))
+                if len(curves[curve]) > ROUNDS_MAX:
+                    curves[curve], is_long = self._thinned(curves[curve]), True
+        for points in curves.values():
+            self._rounds.update(at for at, _ in (self._thinned(points) if is_long else points))
+        if is_long:
+            self._scanned[folder] = num_lines
+
+    def _thinned(self, points: list[_Point]) -> list[_Point]:
+        old = points[:-_NEWEST]
+        kept = thinned([index for index, _ in old], [[loss for _, loss in old]], self._num_spans)
+        return [old[place] for place in kept] + points[-_NEWEST:]
+
+
+def _found(pattern: re.Pattern[bytes], line: bytes) -> bytes | None:
+    match = pattern.search(line)
+    return None if match is None else match[1]
+
+
+class Timeline:
+    """The run's time: the seconds of the coordinator's clock in which any of `lives` went on."""
+
+    def __init__(self, lives: Iterable[Life]) -> None:
+        self._spans: list[list[float]] = []  # first and last clock, and the run's time before
+        clocks = ([event["clock_s"] for event in life] for life in lives if life)
+        for first_s, last_s in sorted((min(own), max(own)) for own in clocks):
+            if self._spans and first_s <= self._spans[-1][1]:
+                self._spans[-1][1] = max(self._spans[-1][1], last_s)
+            else:
+                self._spans.append([first_s, last_s, self.time_s(first_s)])
+
+    def time_s(self, clock_s: float) -> float:
+        """Return the run's time at a time of the coordinator's clock."""
+        begun = bisect_right(self._spans, clock_s, key=lambda span: span[0])
+        if not begun:
+            return 0.0
+        first_s, last_s, before_s = self._spans[begun - 1]
+        return before_s + min(clock_s, last_s) - first_s
+
+
+def set_clocks(journals: Sequence[Sequence[Life]]) -> None:
+    """Give a `clock_s` to the events that lack one, so that equal rounds end together."""
+    ends: dict[int, float] = {}  # by round
+    latest_s = 0.0
+    old = [life for lives in journals for life in lives if "clock_s" not in life[0]]
+    for life in sorted(old, key=lambda life: min(_round_ends(life), default=0)):
+        own = _round_ends(life)
+        times = [event["time_s"] for event in life if "time_s" in event] or [0.0]
+        common = next((index for index in own if index in ends), None)
+        time_s = _start_s(life, times[0])
+        offset_s = latest_s - time_s if common is None else ends[common] - own[common]
+        for event in life:
+            time_s = event.get("time_s", time_s)
+            event["clock_s"] = time_s + offset_s
+        ends = {index: end_s + offset_s for index, end_s in own.items()} | ends
+        latest_s = max(latest_s, time_s + offset_s)
+
+
+def _round_ends(life: Life) -> dict[int, float]:
+    return {e["round"]: e["time_s"] for e in life if e["kind"] in ("round", "joined", "end")}
+
+
+def _start_s(life: Life, first_s: float) -> float:
+    """Return when a process began; its first event may be from the end of a round."""
+    for event in life:
+        if event["kind"] == "activity":
+            length_s = sum(event[key] for key in ("hidden_s", "training_s", "blocked_s"))
+            return min(first_s, float(event["time_s"] - length_s))
+    return first_s
 
 
 @dataclass(frozen=True)

@@ -10,8 +10,8 @@ from gossamer.core.units import format_duration
 from gossamer.runtime.performance.pace import Pace
 
 if TYPE_CHECKING:
-    from gossamer.report.history import RunHistory
-    from gossamer.report.records import Record
+    from gossamer.report.reading.history import RunHistory
+    from gossamer.report.reading.records import Record
 
 
 class RunStanding(NamedTuple):

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from io import BytesIO
 
 from gossamer.core.shell import needs_extra
-from gossamer.report.plots import STYLE, Points, add_legend, looks
-from gossamer.report.terminal_plot import draw_lines
+from gossamer.report.drawing.plots import STYLE, Points, add_legend, looks
+from gossamer.report.drawing.terminal_plot import draw_lines
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,19 +19,19 @@ from gossamer.errors import ConfigError
 from gossamer.events import INCIDENTS
 from gossamer.recipe.loading import flat
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
-from gossamer.report.delivered import replacement_in, with_evaluation_of
 from gossamer.report.event_lines import IN_ORDER
-from gossamer.report.journals import (
+from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
+from gossamer.report.over_seeds import over_seeds
+from gossamer.report.pair_rates import Pair, pairs_of_events
+from gossamer.report.reading.delivered import replacement_in, with_evaluation_of
+from gossamer.report.reading.journals import (
     GatheredRun,
+    JournalReader,
     StoredJournal,
     gathered_runs,
     journals_in,
     thinning_reader,
 )
-from gossamer.report.long_journals import JournalReader
-from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
-from gossamer.report.over_seeds import over_seeds
-from gossamer.report.pair_rates import Pair, pairs_of_events
 from gossamer.report.run_folder import RunFolder, read_json_object
 from gossamer.runtime.measure.pooled import rounds_of
 from gossamer.runtime.performance.verdict import answer_in, lines_in

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import numpy as np
 
 from gossamer.core.shell import needs_extra
-from gossamer.report.records import Point, Record, by_seeds
+from gossamer.report.reading.records import Point, Record, by_seeds
 from gossamer.report.tables import TIME_UNITS, Unit, unit_for
 
 if TYPE_CHECKING:

@@ -1,13 +1,20 @@
-"""An HTML page about runs, with interactive figures, that works without a network."""
+"""An HTML page about runs, with interactive figures, that works without a network.
+
+`PageServer` serves it on loopback, to requests that have its token.
+"""
 
 import hashlib
 import json
+import secrets
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import resources
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
 
 import numpy as np
 
@@ -15,8 +22,8 @@ from gossamer.core.files.atomic import to_json
 from gossamer.core.metrics import GOODPUT_MEANING
 from gossamer.core.shell import needs_extra, printable
 from gossamer.core.units import format_duration
-from gossamer.report.event_lines import event_line
-from gossamer.report.figures import (
+from gossamer.errors import GossamerError
+from gossamer.report.drawing.figures import (
     Plot,
     bytes_plot,
     disagreement_plots,
@@ -25,11 +32,13 @@ from gossamer.report.figures import (
     sweep_plots,
     timeline_plot,
 )
-from gossamer.report.history import RunHistory
-from gossamer.report.history_figures import history_plots, site_plots
+from gossamer.report.drawing.history_figures import history_plots, site_plots
+from gossamer.report.drawing.plots import INK, Look, looks_of
+from gossamer.report.drawing.swept import swept_settings
+from gossamer.report.event_lines import event_line
 from gossamer.report.pair_rates import RateTable, rate_table
-from gossamer.report.plots import INK, Look, looks_of
-from gossamer.report.records import (
+from gossamer.report.reading.history import RunHistory
+from gossamer.report.reading.records import (
     DEAD,
     Record,
     by_seeds,
@@ -40,11 +49,9 @@ from gossamer.report.records import (
     verdict_lines,
     whole_runs,
 )
-from gossamer.report.share_table import recorded_table
-from gossamer.report.site_table import SITE_HEADINGS
-from gossamer.report.swept import swept_settings
+from gossamer.report.reading.time_left import RunStanding
+from gossamer.report.site_tables import SITE_HEADINGS, recorded_table
 from gossamer.report.tables import remarks, table_cells
-from gossamer.report.time_left import RunStanding
 from gossamer.runtime.measure import data_balance
 
 _FAULTS_SHOWN = 200
@@ -57,6 +64,7 @@ _TERMS = {  # by the heading of a column
     "JS\ndistance": "how much the workers' predictions differ (Jensen-Shannon); 0: identical",
 }
 _PAUSE_MS = 2000  # between two updates of a live page
+_HERE = "127.0.0.1"
 
 
 @dataclass(frozen=True)
@@ -324,3 +332,65 @@ def _rendered(name: str, **values: Any) -> str:
 
 def _text(name: str) -> str:
     return (resources.files("gossamer") / "data" / "page" / name).read_text(encoding="utf-8")
+
+
+class PageServer(ThreadingHTTPServer):
+    """Serves the newest page of a run.
+
+    The token keeps out other users of the machine. The check of the Host header keeps out pages of
+    other sites, which could otherwise send requests through the reader's browser.
+
+    Args:
+        page: makes the newest page.
+        port: 0: any that is free.
+    """
+
+    daemon_threads = True
+
+    def __init__(self, page: Callable[[], Page], port: int = 0) -> None:
+        self.page = page
+        self._token = secrets.token_urlsafe(16)
+        super().__init__((_HERE, port), _Handler)
+
+    @property
+    def url(self) -> str:
+        """Return the address to open."""
+        return f"http://{_HERE}:{self.server_port}/?token={self._token}"
+
+    def allows(self, host: str, token: str) -> bool:
+        """Return whether a request with this host and token may see the run."""
+        names = {f"{name}:{self.server_port}" for name in (_HERE, "localhost")}
+        return host in names and secrets.compare_digest(token.encode(), self._token.encode())
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: PageServer
+
+    def do_GET(self) -> None:
+        url = urlsplit(self.path)
+        token = parse_qs(url.query).get("token", [""])[0]
+        if not self.server.allows(self.headers.get("Host", ""), token):
+            self._answer(HTTPStatus.FORBIDDEN, "text/plain", "open the address with its token")
+            return
+        try:
+            if url.path == "/":
+                self._answer(HTTPStatus.OK, "text/html", self.server.page().html())
+            elif url.path == "/data":
+                self._answer(HTTPStatus.OK, "application/json", self.server.page().news())
+            else:
+                self._answer(HTTPStatus.NOT_FOUND, "text/plain", "there is nothing here")
+        except GossamerError as error:
+            self._answer(HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", str(error))
+
+    def _answer(self, status: HTTPStatus, kind: str, text: str) -> None:
+        content = text.encode("utf-8")
+        self.send_response(status)
+        self.send_header("Content-Type", f"{kind}; charset=utf-8")
+        self.send_header("Content-Length", str(len(content)))
+        self.send_header("Cache-Control", "no-store")
+        self.send_header("Referrer-Policy", "no-referrer")
+        self.end_headers()
+        self.wfile.write(content)
+
+    def log_message(self, format: str, *arguments: object) -> None:
+        """Log nothing: a page that polls every two seconds would fill the terminal."""

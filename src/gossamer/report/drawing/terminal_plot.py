@@ -7,7 +7,7 @@ import numpy as np
 from rich.color import Color, ColorSystem
 
 from gossamer.core.shell import needs_extra
-from gossamer.report.plots import (
+from gossamer.report.drawing.plots import (
     INK,
     OVER_TIME,
     TARGET,

@@ -8,11 +8,11 @@ import numpy as np
 
 from gossamer.core.metrics import METRICS, RECORD_TITLES, logged_names
 from gossamer.core.shell import printable
-from gossamer.report.drawing import Drawing, DrawnAxis, columns_as
-from gossamer.report.figures import Plot
-from gossamer.report.history import RunHistory
-from gossamer.report.plots import INK, Columns, Look, looks
-from gossamer.report.records import Event
+from gossamer.report.drawing.bokeh_data import Drawing, DrawnAxis, columns_as
+from gossamer.report.drawing.figures import Plot
+from gossamer.report.drawing.plots import INK, Columns, Look, looks
+from gossamer.report.reading.history import RunHistory
+from gossamer.report.reading.records import Event
 from gossamer.runtime.measure.pooled import rounds_of
 
 _HELD_OUT = "Held-out loss"

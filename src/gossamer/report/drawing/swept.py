@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossamer.core.shell import printable
-from gossamer.report.records import Record, by_seeds, differing_settings, table_rows
+from gossamer.report.reading.records import Record, by_seeds, differing_settings, table_rows
 
 Row = Mapping[str, Any]
 

@@ -2,19 +2,21 @@
 
 Each figure reads columns by name, so a live page needs only new columns, and no new
 figures (`gossamer watch`).
+
+A loss curve has vertical lines where a process was lost and where it returned. The gaps that
+abandoned rounds leave in a run's curves over time, samples and bytes can be closed.
 """
 
 import itertools
+from bisect import bisect_left
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
-from gossamer.report.drawing import Drawing, DrawnAxis, between, columns_as, model
-from gossamer.report.gaps import without_gaps
-from gossamer.report.loss_marks import Mark, draw_marks, mark_columns, marks_of
-from gossamer.report.plots import (
+from gossamer.report.drawing.bokeh_data import Drawing, DrawnAxis, between, columns_as, model
+from gossamer.report.drawing.plots import (
     DASHES,
     INK,
     TARGET,
@@ -29,19 +31,26 @@ from gossamer.report.plots import (
     targets_of,
     whole_view,
 )
-from gossamer.report.records import (
+from gossamer.report.drawing.swept import Swept
+from gossamer.report.event_lines import IN_ORDER
+from gossamer.report.reading.records import (
     ACTIVITIES,
     BLOCKED,
     DEAD,
     HIDDEN,
     JOINING,
+    RETURNS,
     TRAINING,
     Record,
     by_seeds,
 )
-from gossamer.report.swept import Swept
 from gossamer.report.tables import BYTE_UNITS, TIME_UNITS, Unit, literal, unit_for
 
+_AXES = ("time_s", "samples_total", "bytes_sent_total")
+Mark = tuple[float, str]  # the rounds done by then, with a fraction, and what happened
+
+_MARKS_MAX = 12  # more would hide the curve
+_LABEL_WIDTH = 0.03  # of the curve's length
 _TRAINED: Final = "train_loss"
 _EVALUATED: Final = "eval_loss"
 _ACTIVITY_COLOURS = {
@@ -57,6 +66,71 @@ _END = 2 / 3  # of a curve's points are before its end
 _SPIKES = "jumps of "  # before the name of a run: its source of marks
 _SPANS_MAX = 20_000  # of a run's timeline: beyond that neighbours of a kind are drawn as one
 _ROUNDS_SHOWN = 12  # of a long timeline at first: a hundred of them blur into one colour
+
+
+def without_gaps(record: Record) -> Record | None:
+    """Return a run's curves with a usual round in place of each gap; None if they have none."""
+    rounds = record.of("round")
+    times = [event["time_s"] for event in rounds]
+    undone = (event.get("time_s") for event in (*record.abandoned, *record.of("rollback")))
+    gaps = sorted({bisect_left(times, time_s) for time_s in undone if time_s} - {len(rounds)})
+    if not gaps or len(gaps) == len(rounds):
+        return None
+    numbers = [event["round"] for event in rounds]
+    lengths = np.diff(numbers, prepend=0).clip(min=1)  # a long run's rounds are thinned
+    events = [dict(event) for event in record.events if event["kind"] in ("round", "measure")]
+    for axis in _AXES:
+        steps = np.diff([float(event.get(axis, 0)) for event in rounds], prepend=0.0)
+        usual = np.median(np.delete(steps / lengths, gaps))
+        cuts = {numbers[gap]: max(0.0, steps[gap] - usual * lengths[gap]) for gap in gaps}
+        for event in (event for event in events if axis in event):
+            event[axis] -= sum(cut for first, cut in cuts.items() if event["round"] >= first)
+    return replace(record, events=[*events, *record.of("activity"), *record.of("step")])
+
+
+def marks_of(record: Record) -> list[Mark]:
+    """Return the newest losses and returns of a run's processes."""
+    points = record.points("train_loss")
+    times, rounds = [0.0, *(p.time_s for p in points)], [0, *(p.round for p in points)]
+    lost: set[int] = set()
+    marks = []
+    for event in record.events:
+        peer_id = event.get("worker")
+        if peer_id is None or "time_s" not in event:
+            continue
+        if event["kind"] == "lost" and event.get("cause") not in IN_ORDER:
+            lost.add(peer_id)
+        elif event["kind"] in RETURNS and peer_id in lost:
+            lost.remove(peer_id)
+        else:
+            continue
+        text = f"{record.name_of(peer_id)} {'lost' if peer_id in lost else 'back'}"
+        marks.append((float(np.interp(event["time_s"], times, rounds)), text))
+    return marks[-_MARKS_MAX:]
+
+
+def mark_columns(marks: list[Mark], curve: Columns, *, is_labelled: bool) -> Columns:
+    """Return the marks' positions on a curve's axis, and labels for those that have room."""
+    xs = np.interp([done for done, _ in marks], [0, *curve["round"]], [0, *curve["x"]])
+    texts = [text for _, text in marks]
+    has_room = np.diff(xs, prepend=-np.inf) > _LABEL_WIDTH * max(curve["x"], default=0)
+    labels = [t if is_labelled and fits else "" for t, fits in zip(texts, has_room, strict=True)]
+    return {"x": xs, "text": texts, "label": labels}
+
+
+def draw_marks(plot: Drawing, source: str, name: str, colour: str) -> None:
+    """Draw the marks of the run with this name."""
+    at = columns_as({"x": "x"})
+    lines = plot.add(
+        "vspan", source, at | {"line_color": colour, "line_dash": {"value": [6]}, "name": name}
+    )
+    plot.hover([lines], [("", "$name: @text")], has_button=False)
+    labels = model(
+        "LabelSet",
+        at | columns_as({"text": "label"}) | {"source": source, "y": 6, "y_units": "screen"},
+    )
+    labels.update(angle=np.pi / 2, x_offset=-2, text_color=colour, text_font_size="13px")
+    plot.annotations.append(labels)
 
 
 class Zoom(NamedTuple):

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from gossamer.core.files.atomic import to_json
-from gossamer.report.records import Record
+from gossamer.report.reading.records import Record
 
 
 def chrome_trace(records: Sequence[Record]) -> str:
