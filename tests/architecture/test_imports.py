@@ -37,7 +37,7 @@ PURE = {
 }
 TRAINING_INTERFACE = {
     f"gossamer.training.{name}"
-    for name in ("buffers", "layout", "replica", "settings", "step_factor", "task")
+    for name in ("layout", "model.buffers", "replica", "scaling.step_factor", "settings", "task")
 }
 FOUNDATION = {f"gossamer.{name}" for name in ("errors", "stored", "notices")} | {
     f"gossamer.core.{name}" for name in ("class_loading", "seeding", "settings", "units")

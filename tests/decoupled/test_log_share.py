@@ -8,12 +8,14 @@ import torch
 from torch import Tensor
 
 from gossamer.decoupled.storage.update_log import (
+    _CHAIN_SHARE,
+    _DUE_COPIES,
+    _SERVING_SHARE,
     LogEntry,
     LogIndex,
     LogMemory,
     Stamp,
     UpdateLog,
-    written_bytes_per_s,
 )
 
 MODEL_BYTES = 32 * 10**9
@@ -87,6 +89,16 @@ class Host:
         reached = (index.reachable(p, Stamp(0, 1)) for p in self.fragments)
         recent = [own for own in reached if own and own[-1].version >= self.newest.version - 2]
         return len(recent) / len(self.fragments)
+
+
+def written_bytes_per_s(
+    update_bytes_per_s: float, disk_bytes_per_s: float, owned_share: float = 1 / 4
+) -> float:
+    """Return what the logs of a host write at most, whose syncer merges a share of the model."""
+    chains = update_bytes_per_s * (1 + 1 / _DUE_COPIES)
+    served = update_bytes_per_s * owned_share
+    written = min(chains, _CHAIN_SHARE * disk_bytes_per_s)
+    return written + min(served, _SERVING_SHARE * disk_bytes_per_s)
 
 
 def syncer_beside_a_worker() -> Host:

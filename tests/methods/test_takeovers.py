@@ -11,7 +11,7 @@ import torch
 
 import gossamer as gm
 from gossamer.core.metrics import OVERWRITTEN_STEPS
-from gossamer.decoupled.messages import UnsentError, send
+from gossamer.decoupled.messages import Message, UnsentError, send
 from gossamer.decoupled.syncer import GlobalModel
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import REPLAYED_UPDATES, GlobalWeights
@@ -181,8 +181,9 @@ def test_a_planned_move_keeps_the_progress_in_the_rounding_error(
 def test_a_new_owner_leaves_out_the_error_of_other_weights(monkeypatch: pytest.MonkeyPatch) -> None:
     """A later version has that progress already, so it would count twice."""
 
-    def send_earlier(ctx: Any, owner: int, message: UnsentError) -> None:
-        send(ctx, owner, replace(message, step=message.step - 1))
+    def send_earlier(ctx: Any, owner: int, message: Message) -> None:
+        is_error = isinstance(message, UnsentError)
+        send(ctx, owner, replace(message, step=message.step - 1) if is_error else message)
 
     monkeypatch.setattr("gossamer.decoupled.default.takeover.send", send_earlier)
     error, gone = error_in_a_planned_move(monkeypatch)

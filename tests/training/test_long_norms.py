@@ -6,7 +6,6 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.core.tensors import values as tensors
 from gossamer.core.tensors.values import NORM_AT_ONCE_MAX, norm_of
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
@@ -53,7 +52,7 @@ def test_short_vectors_keep_the_bits_of_pytorch() -> None:
 
 
 def test_a_sharded_vector_has_its_norm(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tensors, "NORM_AT_ONCE_MAX", 4)
+    monkeypatch.setattr("gossamer.core.tensors.values.NORM_AT_ONCE_MAX", 4)
     with shard_groups(2) as groups:
         values = placed(groups[0], torch.full((400,), 0.1), Placement.by_rows((400,), 2))
         assert float(norm_of(values)) == pytest.approx(2.0)

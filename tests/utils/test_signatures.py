@@ -35,4 +35,4 @@ def test_no_module_reads_a_signature_in_another_way() -> None:
     ways = ("inspect.signature(", "from inspect import signature")
     sources = Path(gossamer.__file__).parent.rglob("*.py")
     readers = [path.name for path in sources if any(way in path.read_text() for way in ways)]
-    assert readers == ["signatures.py"]
+    assert readers == ["introspection.py"]

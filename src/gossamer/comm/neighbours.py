@@ -172,7 +172,7 @@ async def mix_buffers(
 ) -> None:
     """Mix float buffers with neighbours, and take the maximum of integer ones, in place.
 
-    Models without buffers send nothing; for large buffers see `buffer_marks`.
+    Models without buffers send nothing; for large buffers see `gossamer.comm.buffers`.
 
     Args:
         neighbours: as in `mix_neighbours`, with weights that leave the own one at 0 or more, so

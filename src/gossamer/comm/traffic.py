@@ -23,7 +23,7 @@ GROUP = -1
 """The phase of the decision on an average's group, which precedes all its messages."""
 
 DECISION = PRESENCE + 1 - GROUP
-"""Added to a decision's phase in the message that announces it; see `gossamer.runtime.messaging.mailbox`."""
+"""Added to a decision's phase in the message that announces it; see `runtime.messaging.mailbox`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""The arithmetic of `batched`: one model, and AdamW or SGD, over several replicas' stacked vectors."""
+"""The arithmetic of `batched`: one model, and AdamW or SGD, over replicas' stacked vectors."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ Each time that a run restarts from checkpoints begins a new *generation*. Checkp
 by generation first and by round second, so that a run never goes back to what a lost worker had
 trained alone.
 
-`state.json` has a checksum of each file and of itself (`core.checkpoint_folders`). A small
+`state.json` has a checksum of each file and of itself (`core.files.checkpoint_folders`). A small
 checkpoint is verified before it is offered. A large one also has a checksum of each tensor, and
 only what is loaded is verified (`CheckedTensors`). One that turns out to be damaged is left out
 from then on. A large one stores no copies of the parameters, such as DiLoCo's anchor.

@@ -2,8 +2,8 @@
 
 The `state_dict` of any object becomes bytes without pickle. These are a safetensors file. Its
 tensor "tree" is JSON, in which each value that JSON has no type for is `{kind: content}`; tensors,
-arrays and bytes are named by their paths. Unlike `training.plain_values` this keeps a list in one
-piece: a loader's may have millions of numbers.
+arrays and bytes are named by their paths. Unlike `training.optimizers.plain_values` this keeps a
+list in one piece: a loader's may have millions of numbers.
 """
 
 import json

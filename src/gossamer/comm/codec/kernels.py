@@ -244,7 +244,7 @@ class Kernels:
         return float(sum(self._run("squared_distance", numel, _DISTANCE_BLOCK, given)))
 
     def run_pass(self, name: str, *vectors: Tensor) -> None:
-        """Run a loop of `tile_passes`, on vectors of the types that it takes."""
+        """Run a loop of a partial merge, on vectors of the types that it takes."""
         numel = vectors[0].numel()
         for vector in vectors:
             _check_bytes(vector, numel * vector.element_size())

@@ -523,7 +523,7 @@ def squared_distance(first, last, rooms, numel, block, one, other):
     return total
 
 
-# --------------------------------------------------------------- `gossamer.comm.codec.partial.tile_values`
+# ------------------------------------------------------- `gossamer.comm.codec.partial.tile_values`
 
 
 def short_difference(count, base, weights, out):

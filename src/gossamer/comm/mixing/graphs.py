@@ -30,9 +30,6 @@ degrees are equal: pair averages on a matching, a third each on a ring, J on the
 "laplacian" needs an alpha that fits the graph.
 """
 
-StochasticWeights = Literal["metropolis", "uniform"]
-"""The rules of `Weights` that give a doubly stochastic W on every graph."""
-
 
 def global_matrix(num_workers: int) -> Matrix:
     """Return J [M, M], the matrix of the exact average over all workers."""

@@ -5,7 +5,7 @@ measured then. It hands all rows to those that it mixes with. So a number spread
 does, nobody collects anything, and rows that grow old reveal a worker that is cut off.
 
 From the rows follow the local steps of a worker, so that none waits long for a slow one, and which
-links are slow (`slow_links`, `link_steps`).
+links are slow (`stragglers`).
 """
 
 import math

@@ -172,16 +172,6 @@ class LogIndex:
         return content
 
 
-def written_bytes_per_s(
-    update_bytes_per_s: float, disk_bytes_per_s: float, owned_share: float = 1 / 4
-) -> float:
-    """Return what the logs of a host write at most, whose syncer merges a share of the model."""
-    chains = update_bytes_per_s * (1 + 1 / _DUE_COPIES)
-    served = update_bytes_per_s * owned_share
-    written = min(chains, _CHAIN_SHARE * disk_bytes_per_s)
-    return written + min(served, _SERVING_SHARE * disk_bytes_per_s)
-
-
 class LogStore(LogFiles, Protocol):
     """The disk of an update log. It writes in the background, and raises no error.
 

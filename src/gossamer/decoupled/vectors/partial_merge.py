@@ -4,7 +4,7 @@ A learner's three passes are those of `answers`. They run where the weights are,
 (`tile_batches`). Payloads are small, so they are kept, parsed and checked in host memory.
 
 In a site no weights change their rank, but for a mask's sake; only an answer's change does
-(`tile_ranks`). That has the digits of bf16 in any process, which halves its bytes.
+(`moved_to_owners`). That has the digits of bf16 in any process, which halves its bytes.
 """
 
 from collections.abc import Callable, Sequence

@@ -75,7 +75,7 @@ def replica_bytes(question: Question, method: Method) -> dict[str, float]:
 
 
 def with_slices(sizes: Mapping[str, float]) -> dict[str, float]:
-    """Return `replica_bytes` with the global weights and the residual of `comm.slow_links.slice_average`."""
+    """Return `replica_bytes` with the global weights and the residual of a `SliceAverage`."""
     return {**sizes, _STATE: sizes[_STATE] + 2 * sizes["parameters"]}
 
 

@@ -7,9 +7,14 @@ from itertools import count
 import torch
 from torch import Tensor
 
-from gossamer.comm import buffers as buffer_marks
 from gossamer.comm.all_reduce.segments import TABLE, TALLY
-from gossamer.comm.buffers import synchronise_buffers
+from gossamer.comm.buffers import (
+    Selection,
+    compares_buffers,
+    differing,
+    marks_of,
+    synchronise_buffers,
+)
 from gossamer.comm.checks import checksum
 from gossamer.comm.codec.registry import codec_of
 from gossamer.comm.coding import Coding
@@ -103,14 +108,14 @@ def _weight_of(ctx: Context, workers: Container[int], members: Sequence[int]) ->
 
 async def _differing_buffers(
     ctx: Context, round_: Round, steps: Iterator[int]
-) -> tuple[Round, buffer_marks.Selection]:
+) -> tuple[Round, Selection]:
     """Return the round with the members that are left, and the buffers in which they may differ."""
     replica = ctx.replica
-    if not buffer_marks.compares_buffers(replica):
+    if not compares_buffers(replica):
         return round_, ((slice(0, len(replica.buffers)),), (slice(0, len(replica.counters)),))
-    marks = await ctx.compute(buffer_marks.marks_of, replica)
+    marks = await ctx.compute(marks_of, replica)
     round_ = await all_reduce_until_complete(ctx, round_, TABLE, marks, step=next(steps))
-    return round_, buffer_marks.differing(replica, marks, len(round_.members.workers))
+    return round_, differing(replica, marks, len(round_.members.workers))
 
 
 async def _average_buffers(ctx: Context, round_: Round, steps: Iterator[int]) -> None:

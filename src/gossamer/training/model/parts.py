@@ -1,4 +1,4 @@
-"""The parts of a model, whatever it calls them: the embedding, each layer, the final norm, the head.
+"""The parts of a model, whatever it calls them: the embedding, layers, final norm and head.
 
 Only names, shapes and the order of the tensors are looked at, so no model is needed. `blocks_of`
 works for every `torch.nn.Module`, and `decoder_of` for decoders.

@@ -1,4 +1,4 @@
-"""The search for a mask (`gossamer.comm.codec.partial.masks`) of the values that have never changed.
+"""The search for a mask (`masks`) of the values that have never changed.
 
 Most matrices have none. But a short first step leaves some values as they were by chance, and an
 embedding has unseen rows. Such masks follow from lists of positions, which cost little. Only a
