@@ -29,7 +29,7 @@ from gossamer.training.layout import gather, merge, scatter
 from gossamer.training.replica import Replica
 from gossamer.training.sharding.crc import crc32
 
-KIND = "buffer_marks"
+MARKS_KIND = "buffer_marks"
 _BITS = 32
 # Smaller buffers are sent as they are: comparing them first would add latency and save little.
 _BYTES_MIN = 4096
@@ -84,7 +84,9 @@ async def synchronise_buffers(ctx: Context, round_: Round, group: Sequence[int])
         await _agree(ctx, round_, group, replica.buffers, replica.counters)
         return
     marks = await ctx.compute(marks_of, replica)
-    survivors = await average_survivors(ctx, round_, KIND, marks, group=group, traffic=CONTROL)
+    survivors = await average_survivors(
+        ctx, round_, MARKS_KIND, marks, group=group, traffic=CONTROL
+    )
     for kind in ("buffers", "counters"):
         continue_with(ctx, round_.tag(kind), group, survivors)
     of_floats, of_counters = differing(replica, marks, len(survivors))

@@ -207,7 +207,7 @@ async def _mix_differing_buffers(
         return PeerView(ctx, kind, values, traffic=CONTROL, is_bounded=kind == "buffers")
 
     marks = await ctx.compute(buffers.marks_of, replica)
-    tag = round_.tag(buffers.KIND, step=step)
+    tag = round_.tag(buffers.MARKS_KIND, step=step)
     received = await exchange(ctx, tag, view(tag.kind, marks), list(weights))
     swaps = []
     async with ctx.task_group() as tasks:

@@ -176,8 +176,8 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
         self.asymmetry = asymmetry
         self.noise = noise
         self.multiplicative = multiplicative
-        self.curvature = power_law(num_parameters, power)  # h, fp64 [N]
-        sizes = power_law(num_parameters, decay)
+        self.curvature = _power_law(num_parameters, power)  # h, fp64 [N]
+        sizes = _power_law(num_parameters, decay)
         coins = torch.randint(
             2, (num_parameters,), generator=torch_stream(seed, "signs"), device="cpu"
         )
@@ -185,7 +185,7 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
         self.optimal_loss = 0.0
         self.smoothness = 1.0
         self.noise_at_optimum = noise
-        shape = power_law(num_parameters, noise_power)
+        shape = _power_law(num_parameters, noise_power)
         self._deviations = (noise * shape / shape.norm()).to(dtype)  # of the additive part, [N]
         self._cast = (self.optimum.to(dtype), self.curvature.to(dtype))
         self._blocks = Blocks(self._draw_block)
@@ -246,7 +246,7 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
         return torch.where(away >= 0, away, self.asymmetry * away)
 
 
-def power_law(length: int, power: float) -> Tensor:
+def _power_law(length: int, power: float) -> Tensor:
     """i^-power for i = 1 .. length, fp64."""
     return torch.arange(1, length + 1, dtype=torch.float64, device="cpu") ** -power
 
@@ -281,7 +281,7 @@ class FiniteSum(Convex[tuple[Tensor, Tensor]]):
         self.num_samples = num_samples
         self.power = power
         self.ridge = ridge
-        scales = power_law(num_parameters, power).sqrt()
+        scales = _power_law(num_parameters, power).sqrt()
         source = torch_stream(seed, "features")
         shape = (num_samples, num_parameters)
         self.rows = torch.randn(shape, generator=source, dtype=torch.float64, device="cpu") * scales
@@ -482,7 +482,7 @@ class LogisticRegression(FiniteSum):
         )
 
     def _draw_targets(self, clean: Tensor) -> Tensor:
-        spread = float((self.planted**2 * power_law(self.num_parameters, self.power)).sum().sqrt())
+        spread = float((self.planted**2 * _power_law(self.num_parameters, self.power)).sum().sqrt())
         source = torch_stream(self.seed, "label noise")
         draws = torch.rand(clean.shape, generator=source, dtype=torch.float64, device="cpu")
         probability = torch.sigmoid(clean * (self.scale / spread))

@@ -46,7 +46,7 @@ _PER_RUN_SETTINGS = {
 }
 
 
-class Rendezvous[W]:
+class _Rendezvous[W]:
     """Collects the work of several threads, of which only one runs at a time.
 
     So torch's global state (random generators, the choice of attention) never changes under a
@@ -390,7 +390,7 @@ class BatchedEngine(Engine):
                 raise cannot_batch("replicas have other gradients together than alone")
 
 
-class JointPass(Rendezvous[Sequence[_Work]]):
+class JointPass(_Rendezvous[Sequence[_Work]]):
     """A pass that several runs share; each run is simulated in a thread of its own.
 
     Runs whose model, loss and optimizer are the same share it; others have one each.

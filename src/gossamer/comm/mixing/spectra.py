@@ -71,7 +71,7 @@ class MixingFigures:
     rho_is_closed_form: bool
 
 
-def graphs_of_period(
+def _graphs_of_period(
     topology: Topology, weights: Weights, num_workers: int
 ) -> tuple[MixingGraph, ...]:
     """Return the graphs of one period of a topology; for a random one, a single draw."""
@@ -88,7 +88,7 @@ def expected_laplacian(topology: Topology, weights: Weights, num_workers: int) -
     All labellings of a random matching or ring are equally likely, so that its mean is a multiple
     of I - J with the trace of any draw.
     """
-    graphs = graphs_of_period(topology, weights, num_workers)
+    graphs = _graphs_of_period(topology, weights, num_workers)
     mean: Matrix = np.mean([graph.laplacian() for graph in graphs], axis=0)
     if topology.changes != "at random" or num_workers == 1:
         return mean
@@ -97,7 +97,7 @@ def expected_laplacian(topology: Topology, weights: Weights, num_workers: int) -
     return scale * (identity - 1.0 / num_workers)
 
 
-def nontrivial_eigenvalues(laplacian: Matrix) -> np.ndarray:
+def _nontrivial_eigenvalues(laplacian: Matrix) -> np.ndarray:
     """Return a Laplacian's eigenvalues, ascending [M - 1], without the zero of the ones vector."""
     return np.linalg.eigvalsh(laplacian)[1:]
 
@@ -107,7 +107,7 @@ def ends_of_spectrum(laplacian: Matrix) -> tuple[float, float]:
 
     Raises `ConfigError` for a single worker, which has nobody to mix with.
     """
-    eigenvalues = nontrivial_eigenvalues(laplacian)
+    eigenvalues = _nontrivial_eigenvalues(laplacian)
     if len(eigenvalues) == 0:
         raise ConfigError("one worker alone has no spectrum")
     smallest = float(eigenvalues[0])
@@ -125,9 +125,9 @@ def computed_contraction(
     """
     if num_workers == 1:
         return 0.0
-    graphs = graphs_of_period(topology, weights, num_workers)
+    graphs = _graphs_of_period(topology, weights, num_workers)
     if topology.changes == "at random":
-        eigenvalues = nontrivial_eigenvalues(graphs[0].laplacian())
+        eigenvalues = _nontrivial_eigenvalues(graphs[0].laplacian())
         return float(((1.0 - alpha * eigenvalues) ** 2).mean())
     product = np.eye(num_workers)
     for graph in graphs:
@@ -228,11 +228,11 @@ def mixing_figures(
     if num_workers < 2:
         raise ConfigError(f"at least two workers are needed to mix; got {num_workers}")
     topology.validate_for(num_workers)
-    graphs = graphs_of_period(topology, weights, num_workers)
+    graphs = _graphs_of_period(topology, weights, num_workers)
     degrees = [degree for graph in graphs for degree in _degrees(graph)]
     laplacian = expected_laplacian(topology, weights, num_workers)
     smallest, largest = ends_of_spectrum(laplacian)
-    moduli = np.abs(1.0 - alpha * nontrivial_eigenvalues(laplacian))
+    moduli = np.abs(1.0 - alpha * _nontrivial_eigenvalues(laplacian))
     closed = closed_contraction(topology, weights, num_workers, alpha)
     return MixingFigures(
         num_workers=num_workers,
@@ -300,14 +300,14 @@ def consensus_rate(
     if num_workers == 1:
         return 0.0
     constant, slope = gossip.matrices()
-    graphs = graphs_of_period(topology, weights, num_workers)
+    graphs = _graphs_of_period(topology, weights, num_workers)
     if topology.changes == "in turn":
         centred = np.eye(num_workers) - global_matrix(num_workers)
         product = np.kron(np.eye(2), centred)
         for graph in graphs:
             product = (np.kron(constant, centred) + np.kron(slope, graph.laplacian())) @ product
         return float(_radius(product) ** (2 / len(graphs)))
-    eigenvalues = nontrivial_eigenvalues(graphs[0].laplacian())
+    eigenvalues = _nontrivial_eigenvalues(graphs[0].laplacian())
     rounds = constant + eigenvalues[:, None, None] * slope
     if topology.changes == "never":
         return _radius(rounds) ** 2
@@ -399,6 +399,6 @@ def fastest_gossip(
 
 
 def _positive_eigenvalues(laplacian: Matrix) -> np.ndarray:
-    eigenvalues = nontrivial_eigenvalues(laplacian)
+    eigenvalues = _nontrivial_eigenvalues(laplacian)
     positive: np.ndarray = eigenvalues[eigenvalues > ZERO * max(1.0, eigenvalues.max(initial=0.0))]
     return positive

@@ -40,7 +40,7 @@ PROBED_ROUNDS = 2  # the first one's training may be slow, as when it compiles t
 _GROWTH_MAX = 1.5  # of a slice over the last: one long round, as with an evaluation, says little
 
 
-async def probe_links(
+async def _probe_links(
     ctx: Context, round_: Round, *, exchanges: Exchanges, training_s: float
 ) -> float | None:
     """Return the seconds of an average of the whole model, if the links are too slow; else None.
@@ -167,7 +167,7 @@ class LinkFit:
     async def _probed_round(self, round_: Round, point: Tensor, exchanges: Exchanges) -> None:
         ctx = self._ctx
         training_s = await self._train(point)
-        average_s = await probe_links(ctx, round_, exchanges=exchanges, training_s=training_s)
+        average_s = await _probe_links(ctx, round_, exchanges=exchanges, training_s=training_s)
         self._state.probed_rounds += 1
         if average_s is None:
             return

@@ -63,9 +63,9 @@ class Completion:
 Document = str | Conversation | Completion
 
 DEFAULT_COLUMN = "text"
-CHAT_COLUMNS = ("messages", "conversations", "conversation")
-QUESTION_COLUMNS = ("instruction", "prompt", "question", "query", "problem", "input")
-ANSWER_COLUMNS = ("output", "completion", "response", "solution", "answer")
+_CHAT_COLUMNS = ("messages", "conversations", "conversation")
+_QUESTION_COLUMNS = ("instruction", "prompt", "question", "query", "problem", "input")
+_ANSWER_COLUMNS = ("output", "completion", "response", "solution", "answer")
 _SHAREGPT_KEYS = {"from": "role", "value": "content"}
 _SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 
@@ -86,14 +86,14 @@ def for_other_training(kind: str) -> str:
     )
 
 
-def find_column(column: str, names: Collection[str]) -> str | None:
+def _find_column(column: str, names: Collection[str]) -> str | None:
     """Return the one of `names` that `column` means, in any letter case; None if there is none.
 
     The default also means a column of conversations. Raises `ValueError` if several fit.
     """
     if column in names:
         return column
-    for wanted in (column, *(CHAT_COLUMNS if column == DEFAULT_COLUMN else ())):
+    for wanted in (column, *(_CHAT_COLUMNS if column == DEFAULT_COLUMN else ())):
         found = [name for name in names if name.strip().casefold() == wanted.casefold()]
         if len(found) > 1:
             raise ValueError(f"it has the columns {found}; set task.column to one of them")
@@ -102,7 +102,7 @@ def find_column(column: str, names: Collection[str]) -> str | None:
     return None
 
 
-def no_document(row: Mapping[str, Any], column: str, where: str) -> ValueError:
+def _no_document(row: Mapping[str, Any], column: str, where: str) -> ValueError:
     """Return the error for a row that lacks the column with the documents."""
     return ValueError(f"{where} has no text in the column {column!r}; {_advice(row)}")
 
@@ -110,7 +110,7 @@ def no_document(row: Mapping[str, Any], column: str, where: str) -> ValueError:
 def value_in(row: Mapping[str, Any], name: str, where: str) -> str | list[dict[str, Any]]:
     """Return the text or the messages in a column. Raises `ValueError` for anything else."""
     value: Any = row[name]
-    if isinstance(value, str) and value.startswith("[") and name.casefold() in CHAT_COLUMNS:
+    if isinstance(value, str) and value.startswith("[") and name.casefold() in _CHAT_COLUMNS:
         value = _parsed(value, where)  # as CSV has to store a list
     if value is None or value == []:
         return ""
@@ -118,14 +118,14 @@ def value_in(row: Mapping[str, Any], name: str, where: str) -> str | list[dict[s
         if len(value) > RECORD_MAX:
             raise too_long(where)
         return value
-    if is_list_of_objects(value):
+    if _is_list_of_objects(value):
         return value
     raise ValueError(
         f"{where} has no text in the column {name!r}, but {shown(value)}; {_advice(row)}"
     )
 
 
-def is_list_of_objects(value: object) -> TypeGuard[list[dict[str, Any]]]:
+def _is_list_of_objects(value: object) -> TypeGuard[list[dict[str, Any]]]:
     """Return whether a value is a list of JSON objects."""
     return isinstance(value, list) and all(isinstance(one, dict) for one in value)
 
@@ -140,7 +140,7 @@ def _parsed(value: str, where: str) -> Any:
         ) from None
 
 
-def message_of(given: Mapping[str, Any], where: str) -> dict[str, Any]:
+def _message_of(given: Mapping[str, Any], where: str) -> dict[str, Any]:
     """Return a message with "role" and "content", also for ShareGPT's "from" and "value"."""
     message = {}
     for key, value in given.items():
@@ -149,9 +149,9 @@ def message_of(given: Mapping[str, Any], where: str) -> dict[str, Any]:
             message[name if name in ("role", "content") else key] = value
     role = message.get("role")
     content = message.get("content", "" if "tool_calls" in message else None)
-    if is_list_of_objects(content) and all(isinstance(part.get("text"), str) for part in content):
+    if _is_list_of_objects(content) and all(isinstance(part.get("text"), str) for part in content):
         content = "".join(part["text"] for part in content)
-    for part in content if is_list_of_objects(content) else ():
+    for part in content if _is_list_of_objects(content) else ():
         if re.search("image|audio|video", kind := str(part.get("type"))):
             raise ValueError(f"{where} has {shown(kind)}: {for_other_training('multimodal data')}")
     if not isinstance(role, str) or not isinstance(content, str):
@@ -167,7 +167,7 @@ def advice_for_columns(names: Collection[str]) -> str | None:
     known = {name.strip().casefold(): name for name in names}
     question, answer = (
         next((known[name] for name in usual if name in known), None)
-        for usual in (QUESTION_COLUMNS, ANSWER_COLUMNS)
+        for usual in (_QUESTION_COLUMNS, _ANSWER_COLUMNS)
     )
     if found := [name for name in names if re.search("chosen|rejected", name.casefold())]:
         return f"it has {shown(found)}: {for_other_training('preference data')}"
@@ -193,7 +193,7 @@ def _advice(row: Mapping[str, Any]) -> str:
         return 'each row must be an object of its own; in pandas use orient="records"'
     usable = [name for name, value in row.items() if isinstance(value, str)]
     for name, value in row.items():
-        if value and is_list_of_objects(value) and {"role", "from"} & set(value[0]):
+        if value and _is_list_of_objects(value) and {"role", "from"} & set(value[0]):
             usable.append(name)
         elif value and isinstance(value, list | dict) and not usable and len(row) <= 3:
             return (
@@ -208,7 +208,7 @@ def shown(value: object) -> str:
     return shortened(reprlib.repr(value))
 
 
-def messages_of(given: list[Any], where: str) -> list[Message]:
+def _messages_of(given: list[Any], where: str) -> list[Message]:
     """Return messages with the usual roles, and calls as `tool_calls`. Raises `ValueError`."""
     parse_nested(lambda _: given, "")  # for its limit: a chat template would recurse
     return [_message(one, where) for one in _objects(given, "messages", where)]
@@ -220,7 +220,7 @@ def _message(given: Message, where: str) -> Message:
         given["weight"] = given.pop("loss_weight")
     if call := given.pop("function_call", None):  # OpenAI's earlier form
         given["tool_calls"] = [_function(call)]
-    message = message_of(given, where)
+    message = _message_of(given, where)
     message["role"] = _ROLES.get(message["role"], message["role"])
     if message["role"] in _CALLING_ROLES:
         calls = [_function(one) for one in _objects(message["content"], "tool calls", where)]
@@ -237,7 +237,7 @@ def _message(given: Message, where: str) -> Message:
 
 def _of_typed_parts(content: object, where: str) -> Message:
     """Return the keys of a message for LLaMA-Factory's parts {"type": ..., "value": ...}."""
-    if not is_list_of_objects(content):
+    if not _is_list_of_objects(content):
         return {}
     values: dict[str, list[str]] = {"text": [], "reasoning": [], "tool_call": []}
     for part in content:
@@ -254,7 +254,7 @@ def function_in(call: dict[str, Any]) -> Any:
     return call.get("function", call)
 
 
-def tools_of(value: Any, where: str, *, are_bare: bool) -> list[dict[str, Any]] | None:
+def _tools_of(value: Any, where: str, *, are_bare: bool) -> list[dict[str, Any]] | None:
     """Return the descriptions of a row's tools, if any. Raises `ValueError`.
 
     Args:
@@ -264,10 +264,10 @@ def tools_of(value: Any, where: str, *, are_bare: bool) -> list[dict[str, Any]] 
     return [_function(tool) if are_bare else tool for tool in tools] or None
 
 
-def history_of(value: Any, where: str) -> list[Message]:
+def _history_of(value: Any, where: str) -> list[Message]:
     """Return the messages of Alpaca's column "history". Raises `ValueError`."""
     turns = _parsed_if_json(value) or []
-    if is_list_of_objects(turns):
+    if _is_list_of_objects(turns):
         return turns
     if not isinstance(turns, list) or any(not isinstance(t, list) or len(t) != 2 for t in turns):
         raise ValueError(f"{where} has the history {shown(value)}; give [[question, answer], ...]")
@@ -287,7 +287,7 @@ def _objects(value: Any, what: str, where: str) -> list[dict[str, Any]]:
     """Return an object or a list of them, which may be written as JSON, as a list."""
     found = _parsed_if_json(value) or []
     found = [_parsed_if_json(one) for one in found] if isinstance(found, list) else [found]
-    if not is_list_of_objects(found):
+    if not _is_list_of_objects(found):
         raise ValueError(f"{where} has {shown(value)} as {what}; write them as JSON objects")
     return found
 
@@ -334,7 +334,7 @@ class RowReader:
         """
         parts = self._parts(row)
         if not parts:
-            raise no_document(row, self.column, where)
+            raise _no_document(row, self.column, where)
         self._note(row, parts.values())
         if has_schema:
             row = {name: _without_nulls(value) for name, value in row.items()}
@@ -360,8 +360,8 @@ class RowReader:
             completion = _completion(parts["answer"], values["answer"], where)
             given = values["question"] + completion
         else:
-            given = history_of(values.get("history"), where) + _exchange(values, where)
-        if not (messages := messages_of(given, where)):
+            given = _history_of(values.get("history"), where) + _exchange(values, where)
+        if not (messages := _messages_of(given, where)):
             return ""
         if system := _text(values.get("system"), where):
             if messages[0]["role"] != "system":
@@ -369,7 +369,7 @@ class RowReader:
             elif messages[0]["content"] != system:
                 self.unread.add(parts["system"])
         are_bare = "from" in given[0] or parts.get("tools") == "functions"
-        tools = tools_of(values.get("tools"), where, are_bare=are_bare)
+        tools = _tools_of(values.get("tools"), where, are_bare=are_bare)
         return Conversation(messages, tools, len(completion))
 
     def _check_purpose(self, row: Mapping[str, Any], where: str, *, is_text: bool) -> None:
@@ -406,11 +406,11 @@ def _parts_among(names: tuple[str, ...], column: str, *, prefers_answers: bool) 
         found = {part: next((n for n in usual[part] if n in left), None) for part in usual}
         return {part: left.pop(name) for part, name in found.items() if name}
 
-    whole = find_column(column, names)
+    whole = _find_column(column, names)
     if column == DEFAULT_COLUMN and (whole is None or prefers_answers):
-        if chat := take({"whole": CHAT_COLUMNS}):
+        if chat := take({"whole": _CHAT_COLUMNS}):
             return chat | take(_OF_CONVERSATIONS)
-        pair = take({"answer": ANSWER_COLUMNS, "question": QUESTION_COLUMNS})
+        pair = take({"answer": _ANSWER_COLUMNS, "question": _QUESTION_COLUMNS})
         if len(pair) == 2:
             return pair | take(_OF_QUESTIONS | _OF_CONVERSATIONS)
     return {} if whole is None else {"whole": whole} | take(_OF_CONVERSATIONS)

@@ -106,7 +106,7 @@ class _Window:
         return first, self.encoding.ids[first:stop], place
 
 
-class PieceEncoder:
+class _PieceEncoder:
     """Tokenizes the pieces of texts in their order, batch by batch."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
@@ -322,7 +322,7 @@ def _counted(corpus: Corpus, counts: Counter[str]) -> Iterator[Piece]:
 
 def _tokens_of_texts(batches: Iterator[list[Piece]], tokenizer: Tokenizer) -> Iterator[Encoded]:
     """Yield the tokens of all texts, each between its start and end tokens."""
-    encoder = PieceEncoder(tokenizer)
+    encoder = _PieceEncoder(tokenizer)
     has_begun = False
     for pieces in batches:
         for piece, own in zip(pieces, encoder.encode_all(pieces), strict=True):

@@ -28,7 +28,7 @@ from gossamer.training.settings import Training, is_own, own_optimizer
 _Entries = dict[str, Any]
 
 
-class FusedOptimizer(ABC):
+class _FusedOptimizer(ABC):
     """The part of a `torch.optim.Optimizer` that `InnerOptimizer` uses, with the same names.
 
     Args:
@@ -54,7 +54,7 @@ class FusedOptimizer(ABC):
         """Update a group's tensors in place, with their gradients and states."""
 
 
-class FusedAdamW(FusedOptimizer):
+class _FusedAdamW(_FusedOptimizer):
     """Does what `torch.optim.AdamW(fused=True)` does in a step."""
 
     def _update(self, group: _Entries, gradients: list[Tensor], states: list[_Entries]) -> None:
@@ -82,7 +82,7 @@ class FusedAdamW(FusedOptimizer):
         )
 
 
-class FusedSGD(FusedOptimizer):
+class _FusedSGD(_FusedOptimizer):
     """Does what `torch.optim.SGD(fused=True)` does in a step."""
 
     def _update(self, group: _Entries, gradients: list[Tensor], states: list[_Entries]) -> None:
@@ -150,7 +150,7 @@ class InnerOptimizer:
         self._states: list[OptimizerState] = []
         self._is_own = is_own(training.optimizer)
         if not needs_shapes(training.optimizer):
-            kind = FusedAdamW if training.optimizer == "adamw" else FusedSGD
+            kind = _FusedAdamW if training.optimizer == "adamw" else _FusedSGD
             bounds = [slice(0, num_decayed), slice(num_decayed, parameters.numel())]
             self._add(kind, [self._flat(bounds[:1]), self._flat(bounds[1:])])
             return
@@ -163,7 +163,7 @@ class InnerOptimizer:
                 for decay in (True, False)
             ]
             self._add(_muon, [self._shaped(chosen), []])
-            self._add(FusedAdamW, [self._flat(slices) for slices in decayed])
+            self._add(_FusedAdamW, [self._flat(slices) for slices in decayed])
         else:
             of_kind = [[s for s in layout.slots if s.decay is decay] for decay in (True, False)]
             self._own_pieces = [self._shaped(slots) for slots in of_kind]
@@ -237,7 +237,7 @@ class InnerOptimizer:
             state.load({owner: given[owner] for owner in owners if owner in given})
 
 
-Optimizer = torch.optim.Optimizer | FusedOptimizer
+Optimizer = torch.optim.Optimizer | _FusedOptimizer
 Build = Callable[[list[dict[str, Any]], Training], Optimizer]
 
 
