@@ -604,7 +604,7 @@ def _learners_cost(
 
 
 def _slices_cost(question: Question, method: Method, network: Network) -> RoundCost | None:
-    """Return a round of `gossamer.comm.slow_links.link_fit`; None if the method does its own exchanges."""
+    """Return a round of `comm.slow_links.link_fit`; None if the method does its own exchanges."""
     sites = question.num_sites
     if not isinstance(method, FittedGossip) or method.merge_every != "auto" or sites == 1:
         return None
