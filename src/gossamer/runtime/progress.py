@@ -293,7 +293,7 @@ class Progress(Activity):
         return work()
 
     def useful_s(self) -> float:
-        """Return the training time whose work reaches the model; see `membership.goodput`."""
+        """Return the training time whose work reaches the model; see `performance.goodput`."""
         return self.train_s() - self.discarded_s() - self.lost_s - self.aside_s
 
     def settle(self) -> None:

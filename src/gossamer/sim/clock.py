@@ -17,15 +17,12 @@ import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from pathlib import PurePath
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from gossamer.core.private import set_private
 from gossamer.errors import Deadlock, SimulationError
 
 NS_PER_S = 1_000_000_000
-__all__ = ["NS_PER_S", "VirtualLoop", "end_of_instant", "sleep_until_ns", "to_ns"]
-
-
 _COMPACT_ABOVE = 64  # cancelled timers that may lie in the heap before it is rebuilt
 _LISTED_TASKS_MAX = 20  # lines of a Deadlock message
 _TEARDOWN_EVENTS_MAX = 100_000  # events that cancelled tasks may still take to end
@@ -36,30 +33,6 @@ def to_ns(seconds: float) -> int:
     return round(seconds * NS_PER_S)
 
 
-class Scheduler(Protocol):
-    """The part of the event loop that scheduled calls use."""
-
-    def schedule(
-        self,
-        when_ns: int,
-        callback: Callable[..., object],
-        args: tuple[Any, ...],
-        context: contextvars.Context | None,
-    ) -> asyncio.TimerHandle:
-        """Run `callback(*args)` when the clock shows `when_ns`."""
-
-    def call_soon(
-        self,
-        callback: Callable[..., object],
-        *args: Any,
-        context: contextvars.Context | None = None,
-    ) -> asyncio.Handle:
-        """Run `callback(*args)` at this instant."""
-
-    def timer_cancelled(self) -> None:
-        """Count a timer that will not fire."""
-
-
 class ScheduledCall(asyncio.TimerHandle):
     """A scheduled call. `_callback` is None once it has run or was cancelled."""
 
@@ -67,7 +40,7 @@ class ScheduledCall(asyncio.TimerHandle):
 
     def __init__(
         self,
-        loop: Scheduler,
+        loop: VirtualLoop,
         callback: Callable[..., object],
         args: tuple[Any, ...],
         context: contextvars.Context | None,
@@ -116,7 +89,7 @@ class Sleep:
         "_when_ns",
     )
 
-    def __init__(self, loop: Scheduler, when_ns: int) -> None:
+    def __init__(self, loop: VirtualLoop, when_ns: int) -> None:
         self._loop = loop
         self._when_ns = when_ns
         self._asyncio_future_blocking = False
@@ -128,7 +101,7 @@ class Sleep:
         self._asyncio_future_blocking = True
         yield self
 
-    def get_loop(self) -> Scheduler:
+    def get_loop(self) -> VirtualLoop:
         return self._loop
 
     def add_done_callback(

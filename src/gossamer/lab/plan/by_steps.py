@@ -80,7 +80,7 @@ class ShortPlan(NamedTuple):
     Args:
         run: with the program's own epochs.
         same_loss: for the question's kind of training, or else for both.
-        start_s, download_s: see `launch_times`; no other time includes them.
+        start_s, download_s: of `launch --hosts`; no other time includes them.
     """
 
     alone_s: float

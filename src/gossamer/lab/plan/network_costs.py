@@ -8,9 +8,8 @@ from typing import Literal
 from gossamer.lab.plan.estimate import RunEstimate, estimate
 from gossamer.lab.plan.links import changed
 from gossamer.lab.plan.question import Question
-from gossamer.sim.network import paths as tcp
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
-from gossamer.sim.network.paths import SimPaths
+from gossamer.sim.network.paths import SimPaths, tolerated_loss
 from gossamer.sim.network.settings import Network
 
 Cause = Literal["distance", "relay"]
@@ -85,6 +84,6 @@ def largest_loss_risk(question: Question) -> LossRisk | None:
         if path.latency_ns and pair not in judged:
             round_trip_s = 2 * path.latency_ns / 1e9
             rate = path.rate / RATE_PER_BYTE_PER_S
-            loss = tcp.tolerated_loss(rate, network.connections or 1, round_trip_s)
+            loss = tolerated_loss(rate, network.connections or 1, round_trip_s)
             risks.append(LossRisk(*pair, round_trip_s, loss))
     return min(risks, key=lambda risk: risk.tolerated_loss, default=None)

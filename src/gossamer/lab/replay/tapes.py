@@ -24,7 +24,7 @@ from gossamer.stored.runs import release_of_tape
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
 
 _NUMBER_MAX = 1 << 53  # of rounds and times; floats hold these exactly
-_Origin = Annotated[list[Counter], Field(min_length=4, max_length=4)]  # see `remainder.Loan`
+_Origin = Annotated[list[Counter], Field(min_length=4, max_length=4)]  # see `syncer_link.Loan`
 
 
 class _Process(BaseModel, strict=True):

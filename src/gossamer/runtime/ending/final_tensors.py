@@ -372,7 +372,7 @@ def _batches(ctx: Context, tensors: Sequence[FinalTensor]) -> Iterator[list[Fina
 
 
 class _Batch:
-    """Chooses the way in which each of some tensors travels; see `fetched_mean.Batch`."""
+    """Chooses the way in which each of some tensors travels; see `Batch`."""
 
     def __init__(
         self, ctx: Context, tensors: Sequence[FinalTensor], shares: Mapping[int, float], name: str

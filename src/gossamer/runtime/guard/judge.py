@@ -7,7 +7,7 @@ median of theirs. If theirs have grown too, the jump is reported and accepted.
 
 The usual norm grows with the learning rate, unless the loss shows that the new rate does harm. An
 outlier that comes with a higher loss, and is small beside the weights, may be due to new data: it
-is dropped, and the next ones are kept on `trial`.
+is dropped, and the next ones are kept on trial (`history.Trial`).
 
 A joiner begins with its peers' history. In the first round nobody has one, and an update is suspect
 if it is longer than the weights.

@@ -562,9 +562,9 @@ class View(Message):
     # Names whose certificates were revoked, each with the edition that is valid.
     editions: tuple[tuple[Short, Counter], ...] = ()
     early_end: EarlyEnd | None = None
-    lost_data: Text = ""  # spoils the result unless a site returns; see `missing_sites`
+    lost_data: Text = ""  # spoils the result unless a site returns; see `absence`
     failure: Text = ""  # of the run, as in `Status`
-    no_state: Text = ""  # why this resume has failed; see `futile_wait`
+    no_state: Text = ""  # why this resume has failed; see `rollback.FutileWait`
     rollbacks: tuple[Rollback, ...] = ()
     keep_checkpoints: Counter = CHECKPOINTS_KEPT
     milestone_every: Counter = 0
@@ -573,7 +573,7 @@ class View(Message):
     has_one_start: bool = False  # all processes are known to have built the same bits
     data_weights: tuple[Annotated[float, Field(ge=0, le=1)], ...] | None = None  # shares, by site
     agreement: Agreement | None = None  # for a coordinator that loses its store
-    owners: tuple[Index, ...] = ()  # see `shares`; empty if no fragment moves
+    owners: tuple[Index, ...] = ()  # see `ownership`; empty if no fragment moves
 
     def rollbacks_until(self, generation: int) -> tuple[Rollback, ...]:
         """Return the rollbacks that have led to a generation."""

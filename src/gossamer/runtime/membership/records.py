@@ -70,7 +70,7 @@ class MemberRecord:
     entry: Entry | None = None
     attempts: int = 0  # donors asked so far, those of earlier incarnations included
     refused_donor: int | None = None  # the donor that failed this joiner last
-    retired: bool = False  # see `retirement`; its phase is "lost"
+    retired: bool = False  # see `absence`; its phase is "lost"
     machine: str = ""  # see `JoinRequest`
     network: str = ""  # likewise
 

@@ -24,7 +24,7 @@ The rules:
 - Rounds that a worker may have started keep their members (`member_log`).
 - A run in which somebody has trained never begins again from the seed, and goes back far only
   by a person's decision (`resuming`).
-- A worker that stays away is retired, and nothing waits for it or its checkpoints (`retirement`).
+- A worker that stays away is retired, and nothing waits for it or its checkpoints (`absence`).
 - After a restart the members of rounds stay as they are until each live worker has reported or has
   been evicted.
 """
@@ -137,7 +137,7 @@ class Membership:
         self._shortage = ""  # of the syncers' memory, as last told
         self.losses: list[Loss] = []
         self.accounts = Accounts(range(plan.num_workers, plan.num_planned))
-        self.leaving: set[int] = set()  # being drained, see `drain`
+        self.leaving: set[int] = set()  # being drained, see `stops`
         self.absent: set[int] = set()  # were waited for in vain before the others joined
         self.declaring: set[int] = set()  # are here, and wait for the others before they join
         self.num_before: int | None = None  # workers of the last round, if the log does not have it
@@ -167,7 +167,7 @@ class Membership:
 
     @property
     def lost_data(self) -> str:
-        """Return why the result is spoilt unless a site returns; see `missing_sites`."""
+        """Return why the result is spoilt unless a site returns; see `absence`."""
         return self.attendance.failure(self.seats, self.plan.num_rounds)
 
     @property

@@ -79,7 +79,8 @@ class Tally(BaseModel):
         stepping_s: in steps, including those whose examples are not counted yet.
         discarded_s: of steps that the method has discarded.
         own_work_s: in the program's other work, such as evaluation, which it would do alone too.
-        pauses_s: of `stepping_s`, in such work that the program has not declared; see `pauses`.
+        pauses_s: of `stepping_s`, in such work that the program has not declared
+            (`progress.LoopPauses`).
         epoch_work_s: the part of these two that more steps would not repeat: between two epochs,
             and in the first step.
         timed_step_s, timed_alone_s: the `WholeStep` that each process has measured.

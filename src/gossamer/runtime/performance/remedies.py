@@ -1,4 +1,4 @@
-"""The settings that remove a bottleneck, computed from what `runtime.performance.bottlenecks` has measured."""
+"""The settings that remove a bottleneck, computed from what `bottlenecks` has measured."""
 
 import math
 from collections.abc import Callable

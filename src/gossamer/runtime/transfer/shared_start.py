@@ -98,7 +98,7 @@ async def share_start(
 ) -> None:
     """Give all `workers` of the first round the first one's parameters and buffers.
 
-    With `keep_frozen` they also get its small frozen parameters; see `identity.small_frozen`. Both
+    With `keep_frozen` they also get its small frozen parameters; see `small_differences`. Both
     sides then keep those that differed, for checkpoints and joiners.
 
     Raises `OutOfSync` where nothing comes, and `ConfigError` where the models differ.

@@ -1,6 +1,6 @@
 """Finds what holds a run back in the processes' reports, and keeps the advice for all sites.
 
-Most of it comes from `runtime.bottlenecks`. `RateComparison` finds sites that train with different
+Most of it comes from `runtime.performance.bottlenecks`. `RateComparison` finds sites that train with different
 learning rates at the same point of the run.
 
 `SameBatches` finds two workers that train on the same batches, by the losses of their first steps.
