@@ -105,7 +105,7 @@ async def measure_link(
 
 
 def noise(num_bytes: int) -> Tensor:
-    """Return a multiple of `_FIRST_BYTES` bytes; links that compress would be too fast for zeros."""
+    """Return a multiple of `_FIRST_BYTES` bytes; a link that compresses is too fast for zeros."""
     block = torch.randint(0, 256, (_FIRST_BYTES,), dtype=torch.uint8, device="cpu")
     return block.repeat(num_bytes // _FIRST_BYTES)
 

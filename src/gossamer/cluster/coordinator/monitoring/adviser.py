@@ -1,7 +1,7 @@
 """Finds what holds a run back in the processes' reports, and keeps the advice for all sites.
 
-Most of it comes from `runtime.performance.bottlenecks`. `RateComparison` finds sites that train with different
-learning rates at the same point of the run.
+Most of it comes from `runtime.performance.bottlenecks`. `RateComparison` finds sites that train
+with different learning rates at the same point of the run.
 
 `SameBatches` finds two workers that train on the same batches, by the losses of their first steps.
 A loss jumps from batch to batch. On different batches two workers' losses are about as far apart as
