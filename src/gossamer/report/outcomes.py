@@ -41,7 +41,7 @@ def reaching(baseline: Row | None, measured: Events) -> dict[str, float | None]:
     return {"target_loss": target, "time_to_target_s": time_s, "speedup": speedup}
 
 
-def words_of_target(rows: Sequence[Row]) -> list[str]:
+def _words_of_target(rows: Sequence[Row]) -> list[str]:
     """Return who reaches the final loss of one worker alone first, and who never does."""
     others = [row for row in rows if not row.get("is_alone") and row.get("target_loss") is not None]
     if not others:
@@ -169,7 +169,7 @@ def with_equal_time(rows: Sequence[Row], measured: Sequence[Events]) -> list[dic
 def plain_words(rows: Sequence[Row]) -> list[str]:
     """Return what a comparison shows, in a few sentences; none where nothing was compared."""
     has_seeds = any(row.get("seeds") for row in rows)
-    return [*words_of_target(rows), *(words_over_seeds if has_seeds else _words_of_losses)(rows)]
+    return [*_words_of_target(rows), *(words_over_seeds if has_seeds else _words_of_losses)(rows)]
 
 
 def _words_of_losses(rows: Sequence[Row]) -> list[str]:

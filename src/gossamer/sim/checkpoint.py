@@ -25,7 +25,7 @@ temporary name and renamed when complete. `state.json` has a checksum of each fi
 
 `Snapshots` has the checkpoints that are being written, and the one that a resumed run continues
 from. Nothing waits for a checkpoint, so checkpoints do not change a run. In a run with syncers,
-these are saved after their next merges, and one checkpoint is written at a time.
+one checkpoint is written at a time, and each syncer is saved after its next merge.
 """
 
 import dataclasses

@@ -4,9 +4,9 @@ Where all workers are lost, the run continues from them, as in the cluster runti
 written in the background, and counts once the disk's clock has passed its end. A disk also holds
 its process's update log.
 
-`DiskClock` counts the virtual time and the bytes of reads and writes.
-A site's processes share one disk, which serves one request at a time. Requests that a process waits
-for go first, and delay those in the background: checkpoints, and the moments of a joiner.
+`DiskClock` counts the virtual time and the bytes of reads and writes. A site's processes share one
+disk, which serves one request at a time. Requests that a process waits for go first, and delay
+those in the background: checkpoints, and the moments of a joiner.
 """
 
 import copy
@@ -208,7 +208,7 @@ class SaveRounds(NamedTuple):
         return completed - (completed - self.first) % self.every
 
 
-def moments_bytes(replica: Replica) -> int:
+def _moments_bytes(replica: Replica) -> int:
     """Return the size of a worker's optimizer state."""
     if replica.optimizer is None:
         return _NUM_MOMENTS * replica.parameters.nbytes
@@ -222,7 +222,7 @@ def state_bytes(state: MethodState) -> int:
 
 def checkpoint_bytes(replica: Replica, state: MethodState) -> int:
     """Return the size of a worker's checkpoint."""
-    return replica.parameters.nbytes + state_bytes(state) + moments_bytes(replica)
+    return replica.parameters.nbytes + state_bytes(state) + _moments_bytes(replica)
 
 
 @dataclass(frozen=True)
@@ -420,7 +420,7 @@ class Disk:
         newest = self._newest()
         if newest is not None:
             saved = sum(tensor.nbytes for tensor in below("moments.", newest.tensors).values())
-            self.clock.start(READ_BYTES, saved or moments_bytes(replica))
+            self.clock.start(READ_BYTES, saved or _moments_bytes(replica))
 
     async def moments_read(self) -> None:
         """Wait until `read_moments` is done; a checkpoint that is being written may go on."""

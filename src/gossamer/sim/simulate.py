@@ -160,7 +160,7 @@ def simulate(
     settings.measure.validate_for(task)
     free = free_bytes(find_device(training.device)) if real else None
     build = _engine_kind(batched, real=real)
-    engine = prepare_engine(task, training, method, seed=seed, build=build)
+    engine = _prepare_engine(task, training, method, seed=seed, build=build)
     _check_engine(settings, engine)
     if checkpoint_dir is not None:  # a run with a folder
         check_export(engine)
@@ -258,7 +258,7 @@ def _measure_start(run: RunState) -> None:
     run.emit("measure", {"round": 0, "time_s": 0.0, **figures})
 
 
-def prepare_engine(
+def _prepare_engine(
     task: Task, training: Training, method: Method, *, seed: int, build: Callable[..., Engine]
 ) -> Engine:
     """Prepare the task for the run, and build its model. Raises `ConfigError`."""

@@ -30,7 +30,7 @@ from gossamer.runtime.membership.protocol import (
     decode,
     encode,
 )
-from gossamer.runtime.message_base import Message
+from gossamer.runtime.message_base import Message, Role
 
 RUN = "0" * 32
 PROGRESS = ProgressReport(round_started=0, rounds_completed=0, progress=1)
@@ -161,7 +161,7 @@ def test_any_value_in_a_field_is_right_or_refused(field: str, value: Any) -> Non
     kept = message.model_dump(exclude_unset=True)[field]
     assert kept == (tuple(value) if isinstance(value, list) else value)
     assert message.worker is None or type(message.worker) is int
-    assert message.role in get_args(protocol.Role)
+    assert message.role in get_args(Role)
 
 
 def test_versions_can_tell_each_other_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""One suite of checks that every transport passes: the rules of `gossamer.runtime.messaging.transport`.
+"""One suite of checks that every transport passes: the rules of `runtime.messaging.transport`.
 
     @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
     def test_my_transport_keeps_the_rules(check):

@@ -37,7 +37,7 @@ _ANY_MEMORY = 1e18
 _ANY_ADDRESS = "host"
 
 
-def time_to_start_s(question: Question) -> float:
+def _time_to_start_s(question: Question) -> float:
     """Return the time from the command to the first step."""
     first = question.sites[0]
     in_a_row_s = _SUPERVISOR_CPU_S + _SERVER_CPU_S + _PROGRAM_CPU_S
@@ -177,5 +177,5 @@ def short_plan(question: Question, training_s: float | None = None) -> ShortPlan
         run=whole.run,
         same_loss=[same_loss(kind) for kind in KINDS if question.kind in (kind, None)],
         download_s=time_to_download_s(question),
-        start_s=time_to_start_s(question),
+        start_s=_time_to_start_s(question),
     )

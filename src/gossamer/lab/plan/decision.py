@@ -62,7 +62,7 @@ def preset_estimate(question: Question) -> RunEstimate:
     return _with_best_syncers(Question(**others), RECOMMENDED, math.inf)
 
 
-def may_beat(question: Question, method: str, limit_s: float) -> bool:
+def _may_beat(question: Question, method: str, limit_s: float) -> bool:
     """Return whether a method could reach the loss in this time, without simulating it."""
     if name_of(method) in EACH_STEP:
         return name_of(method) == "data_parallel"  # no other has evidence of its loss
@@ -230,7 +230,7 @@ def best_for(methods: Sequence[str], question: Question) -> RunEstimate | None:
             limit_s = math.inf
         elif best is not None and evidence_name(best.method) == evidence_name(RECOMMENDED):
             limit_s /= _TIED
-        if may_beat(question, method, limit_s):
+        if _may_beat(question, method, limit_s):
             result = searched((question, method), limit_s)
             found += [] if isinstance(result, str) else [result]
     return best_of(question, found)

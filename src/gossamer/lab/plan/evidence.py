@@ -4,9 +4,9 @@ One smooth rule carries them over to a planned run. DiLoCo's extra loss is a pow
 steps and the workers, through three runs of arXiv:2606.22768. Another method's is a multiple of
 that, as in the papers that compare the two. A method without such evidence gets no estimate.
 
-Extra loss becomes extra tokens by the published fits of the Chinchilla scaling law.
-A model of N parameters has the loss `E + A / N^alpha + B / D^beta` after D tokens. A method whose
-loss is higher by some share needs more tokens for the same loss; the two fits give a range.
+Extra loss becomes extra tokens by the published fits of the Chinchilla scaling law. A model of N
+parameters has the loss `E + A / N^alpha + B / D^beta` after D tokens. A method whose loss is higher
+by some share needs more tokens for the same loss; the two fits give a range.
 """
 
 import math

@@ -118,7 +118,7 @@ class Counted:
     is_tied: bool
 
 
-def count_with_transformers(values: Mapping[str, Any]) -> Counted:
+def _count_with_transformers(values: Mapping[str, Any]) -> Counted:
     """Return the size of the model that the content of a `config.json` describes.
 
     No code that the file names is run, and nothing is fetched. Raises `ConfigError` with the
@@ -423,7 +423,7 @@ def _of_config(path: Path) -> PlannedModel:
     """Return the model that a `config.json` of Hugging Face describes."""
     values = read_json_table(path)
     try:
-        counted = count_with_transformers(values)
+        counted = _count_with_transformers(values)
     except ConfigError as error:
         if (llama := _of_llama_config(values)) is not None:
             return llama

@@ -68,7 +68,7 @@ _SPANS_MAX = 20_000  # of a run's timeline: beyond that neighbours of a kind are
 _ROUNDS_SHOWN = 12  # of a long timeline at first: a hundred of them blur into one colour
 
 
-def without_gaps(record: Record) -> Record | None:
+def _without_gaps(record: Record) -> Record | None:
     """Return a run's curves with a usual round in place of each gap; None if they have none."""
     rounds = record.of("round")
     times = [event["time_s"] for event in rounds]
@@ -109,7 +109,7 @@ def marks_of(record: Record) -> list[Mark]:
     return marks[-_MARKS_MAX:]
 
 
-def mark_columns(marks: list[Mark], curve: Columns, *, is_labelled: bool) -> Columns:
+def _mark_columns(marks: list[Mark], curve: Columns, *, is_labelled: bool) -> Columns:
     """Return the marks' positions on a curve's axis, and labels for those that have room."""
     xs = np.interp([done for done, _ in marks], [0, *curve["round"]], [0, *curve["x"]])
     texts = [text for _, text in marks]
@@ -118,7 +118,7 @@ def mark_columns(marks: list[Mark], curve: Columns, *, is_labelled: bool) -> Col
     return {"x": xs, "text": texts, "label": labels}
 
 
-def draw_marks(plot: Drawing, source: str, name: str, colour: str) -> None:
+def _draw_marks(plot: Drawing, source: str, name: str, colour: str) -> None:
     """Draw the marks of the run with this name."""
     at = columns_as({"x": "x"})
     lines = plot.add(
@@ -189,7 +189,7 @@ def loss_plots(records: Sequence[Record]) -> dict[str, Plot]:
         name: found for name, (run, *_) in by_seeds(records).items() if (found := marks_of(run))
     }
     # Runs that are compared keep their whole cost.
-    if len(records) == 1 and (closed := without_gaps(records[0])) is not None:
+    if len(records) == 1 and (closed := _without_gaps(records[0])) is not None:
         records, kept = [closed], ", without the rounds that were undone"
         axes = {title: replace(axis, label=axis.label + kept) for title, axis in axes.items()}
     return {title: _loss_plot(records, title, axis, marks) for title, axis in axes.items()}
@@ -237,7 +237,7 @@ def _loss_plot(
                 columns[f"arrival {name}"] = {"x": met[:, 0] / unit.size, "loss": met[:, 1]}
     for name, found in marks.items():
         line = columns[f"{_TRAINED} {name}"]
-        columns[f"marks {name}"] = mark_columns(found, line, is_labelled=len(marks) == 1)
+        columns[f"marks {name}"] = _mark_columns(found, line, is_labelled=len(marks) == 1)
     label = axis.label.format(unit.name)
 
     def draw() -> Drawing:
@@ -248,7 +248,7 @@ def _loss_plot(
         plot = Drawing(DrawnAxis(label, between(*zoom.x)), y)
         _draw_losses(plot, evaluated, columns)
         for name in marks:
-            draw_marks(plot, f"marks {name}", name, trained[name].look.colour)
+            _draw_marks(plot, f"marks {name}", name, trained[name].look.colour)
         _draw_targets(plot, targets_of(evaluated), first.free_side(evaluated))
         return plot
 

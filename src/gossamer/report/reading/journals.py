@@ -1,6 +1,6 @@
 """The journals of a run's processes, gathered from folders and folded on one timeline.
 
-The processes' own clocks differ, so `set_clocks` finds that timeline.
+The processes' own clocks differ, so `_set_clocks` finds that timeline.
 
 Of long journals a report reads only some rounds, so that its memory does not grow with the run. A
 first pass chooses rounds without parsing the lines, and a second parses only those. All journals
@@ -128,7 +128,7 @@ class Timeline:
         return before_s + min(clock_s, last_s) - first_s
 
 
-def set_clocks(journals: Sequence[Sequence[Life]]) -> None:
+def _set_clocks(journals: Sequence[Sequence[Life]]) -> None:
     """Give a `clock_s` to the events that lack one, so that equal rounds end together."""
     ends: dict[int, float] = {}  # by round
     latest_s = 0.0
@@ -238,7 +238,7 @@ class GatheredRun:
 
     def fold(self) -> RunFold:
         """Return the fold of all events, in the order of the coordinator's clock."""
-        set_clocks([journal.lives for journal in self._peers.values()])
+        _set_clocks([journal.lives for journal in self._peers.values()])
         fed = [item for peer_id in self._peers for item in self._of_peer(peer_id)]
         fed += self._of_launcher({_identity(peer_id, event) for _, peer_id, event in fed} - {()})
         lives = [life for journal in self.workers.values() for life in journal.lives]

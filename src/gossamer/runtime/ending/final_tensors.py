@@ -8,7 +8,7 @@ Members compare each tensor's checksum, and it takes the cheapest way that keeps
 3. The rest goes exactly: small tensors, and those that are far from their base or lack one.
 
 What has to travel becomes a mean of some members' vectors, which all members fetch from each other
-(`average_batches`).
+(`_average_batches`).
 
 Each vector is cut into chunks. A chunk's *owner* fetches it from the *sources*, and the others
 fetch the mean from the owner. So no link carries a vector more than twice, or once if there is one
@@ -88,7 +88,7 @@ class Batch(Protocol):
         """Return the vectors that have to travel, given each member's row."""
 
 
-async def average_batches(
+async def _average_batches(
     group: FinalGroup, batches: Sequence[Batch], shares: Mapping[int, float], purpose: str
 ) -> None:
     """Give all members the weighted means of the sources' vectors. Raises `MemberLost`.
@@ -341,7 +341,7 @@ async def share_tensors(
     if not differing:
         return
     batches = [_Batch(ctx, some, shares, name) for some in _batches(ctx, differing)]
-    await average_batches(group, batches, shares, f"sharing the {name}")
+    await _average_batches(group, batches, shares, f"sharing the {name}")
 
 
 async def _differing(group: FinalGroup, tensors: Sequence[FinalTensor]) -> list[FinalTensor]:

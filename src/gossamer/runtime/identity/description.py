@@ -4,10 +4,10 @@ It has a text for each parameter and exchanged buffer, and both sides must have 
 `SETTINGS` and `VALUES` are tables whose entries count only if both sides have them: another version
 of a library has other settings, and a stored description may lack the tables.
 
-A site takes some frozen parameters from another, where it would otherwise be refused.
-A program without a seed draws some frozen values at random, such as PEFT's copy of a new head. DDP
-would overwrite them with those of rank 0. A base model is too large to send, and another one is
-most likely a mistake. So frozen parameters may differ only if together they are a small part of the
+A site takes some frozen parameters from another, where it would otherwise be refused. A program
+without a seed draws some frozen values at random, such as PEFT's copy of a new head. DDP would
+overwrite them with those of rank 0. A base model is too large to send, and another one is most
+likely a mistake. So frozen parameters may differ only if together they are a small part of the
 model.
 """
 
@@ -121,7 +121,7 @@ def _frozen_key(name: str) -> str:
     return f"{_FROZEN}{name!r}"
 
 
-def frozen_summaries(description: Mapping[str, Any]) -> dict[str, Summary]:
+def _frozen_summaries(description: Mapping[str, Any]) -> dict[str, Summary]:
     """Return the summaries of the frozen floating-point parameters in an own description."""
     return {
         ast.literal_eval(key.removeprefix(_FROZEN)): summary
@@ -130,11 +130,11 @@ def frozen_summaries(description: Mapping[str, Any]) -> dict[str, Summary]:
     }
 
 
-def differing_frozen(theirs: Any, mine: Mapping[str, Any]) -> list[str]:
+def _differing_frozen(theirs: Any, mine: Mapping[str, Any]) -> list[str]:
     """Return the names of the frozen parameters that have the same size, and other values."""
     differing = []
     with suppress(*_MALFORMED):  # `check_model` reports that
-        for name, here in frozen_summaries(mine).items():
+        for name, here in _frozen_summaries(mine).items():
             there = theirs.get(VALUES, {}).get(_frozen_key(name), here)
             if there["numel"] == here["numel"] and distance_beyond_rounding(there, here):
                 differing.append(name)
@@ -185,7 +185,7 @@ def check_model(
             f"{whose} has another model: {printable(difference)}; all workers must build the same "
             f"model, with the same settings, in the same order, on the same frozen weights"
         )
-    if replaced := differing_frozen(theirs, mine):
+    if replaced := _differing_frozen(theirs, mine):
         shown = tensors_named(replaced, _NAMES_SHOWN)
         notify(
             "frozen_replaced",
@@ -227,8 +227,8 @@ def small_differences(theirs: Any, mine: Mapping[str, Any], num_trained: int) ->
         theirs, mine: descriptions of two models.
         num_trained: the number of trained values in this site's model.
     """
-    differing = differing_frozen(theirs, mine)
-    return differing if _are_small(differing, frozen_summaries(mine), num_trained) else []
+    differing = _differing_frozen(theirs, mine)
+    return differing if _are_small(differing, _frozen_summaries(mine), num_trained) else []
 
 
 def likely_to_differ(description: Mapping[str, Any], num_trained: int) -> list[str]:
@@ -237,7 +237,7 @@ def likely_to_differ(description: Mapping[str, Any], num_trained: int) -> list[s
     A site that begins a run alone has no other model to compare with. These are all frozen
     parameters of a model without a large base, and otherwise PEFT's copies.
     """
-    frozen = frozen_summaries(description)
+    frozen = _frozen_summaries(description)
     if _are_small(list(frozen), frozen, num_trained):
         return list(frozen)
     copies = [name for name in frozen if _COPY_OF_PEFT in name]

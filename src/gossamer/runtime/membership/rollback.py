@@ -2,10 +2,10 @@
 
 A rollback is decided from the checkpoints that the processes have reported (see `lineage`).
 
-A resume must not wait for ever for a checkpoint that no machine has.
-The wait is *futile* if every awaited worker is here without that checkpoint. It lasts a little, so
-that a person can start a site again with the right folder. Then the run goes on from the newest
-round that is left, or fails if there is none. Nothing is removed, so a later resume can succeed.
+A resume must not wait for ever for a checkpoint that no machine has. The wait is *futile* if every
+awaited worker is here without that checkpoint. It lasts a little, so that a person can start a site
+again with the right folder. Then the run goes on from the newest round that is left, or fails if
+there is none. Nothing is removed, so a later resume can succeed.
 """
 
 from collections.abc import Sequence

@@ -1,14 +1,14 @@
 """Ends workers in order before the run's last round: by a drain, or by an early end for all.
 
-A *drained* worker does the rounds that are planned with it, saves, and leaves.
-The later rounds are planned without it in time, as with any change of members. So no worker waits
-for it, and no average is repeated.
+A *drained* worker does the rounds that are planned with it, saves, and leaves. The later rounds are
+planned without it in time, as with any change of members. So no worker waits for it, and no average
+is repeated.
 
 That takes up to two rounds, and more for a straggler that is behind. So if a run with long rounds
 is stopped, gossip workers, which need no common round, end after their present one.
 
-An *early end* is for all workers, when one of them asks for it.
-It takes two steps, so that all end after the same round however late they hear of it:
+An *early end* is for all workers, when one of them asks for it. It takes two steps, so that all end
+after the same round however late they hear of it:
 
 1. The view names the request. A worker that sees it begins no further round, and reports the
    boundary at which it holds.

@@ -4,8 +4,8 @@ A `Division` splits the positions of each epoch into one shard per planned site,
 position the global step by which it is due to be trained. It is computed from the dataset's size
 and the sites' batch sizes (`Batching`).
 
-Sites that join beyond the planned number have no shard, so each round's data is split again.
-A site's *share* of a round is computed from the division and the round's members, so shares need no
+Sites that join beyond the planned number have no shard, so each round's data is split again. A
+site's *share* of a round is computed from the division and the round's members, so shares need no
 coordinator and are in no checkpoint. A planned site keeps the beginning of its shard, which its
 loader may have prefetched. The ends of the shards, and the shards of absent sites, are
 redistributed.

@@ -106,7 +106,7 @@ def other_work_alone_s(run: RunCosts) -> float:
     return max(map(at_fastest_s, tallies))
 
 
-def time_alone_with(run: RunCosts, steps_s: float, other_s: float) -> TimeAlone:
+def _time_alone_with(run: RunCosts, steps_s: float, other_s: float) -> TimeAlone:
     """Return the time of the program alone, for steps that take the fastest site `steps_s`."""
     uncrowded = 1 - crowded_share(run)
     steps_s *= uncrowded
@@ -124,7 +124,7 @@ def time_alone_with(run: RunCosts, steps_s: float, other_s: float) -> TimeAlone:
 def time_alone(run: RunCosts) -> TimeAlone:
     """Return the time of the program alone, for its share of the examples that were trained."""
     steps_s = seconds_at_fastest(run) / run.workload.surplus
-    return time_alone_with(
+    return _time_alone_with(
         run, steps_s / run.timed_share, other_work_alone_s(run) / run.timed_share
     )
 
@@ -152,7 +152,7 @@ class AloneForecast:
         steps_s = seconds_at_fastest(run)
         rest = max(0.0, 1 - steps_s * run.top_speed / planned)
         steps_s = (steps_s + rest * all_steps_s) / run.workload.surplus
-        return time_alone_with(run, steps_s, other_s + rest * all_other_s)
+        return _time_alone_with(run, steps_s, other_s + rest * all_other_s)
 
 
 class Trial(BaseModel):

@@ -82,7 +82,7 @@ def remainder_of(replica: Replica, state: MethodState, *, has_ema: bool = True) 
     return _as_tensor(safetensors.torch.save(tensors))
 
 
-def read_remainder(content: Tensor, replica: Replica) -> tuple[dict[str, Tensor], dict[str, Any]]:
+def _read_remainder(content: Tensor, replica: Replica) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Return a remainder's tensors and plain values. Raises `ConfigError` for another model."""
     tensors = safetensors.torch.load(gathered(content).cpu().numpy().tobytes())
     document = json.loads(tensors["document"].numpy().tobytes())
@@ -92,7 +92,7 @@ def read_remainder(content: Tensor, replica: Replica) -> tuple[dict[str, Tensor]
 
 def with_remainder(content: Tensor, replica: Replica, blank: MethodState) -> MethodState:
     """Complete a replica that has its weights, and return the state of which `blank` has them."""
-    tensors, document = read_remainder(content, replica)
+    tensors, document = _read_remainder(content, replica)
     for name, target in tensors_by_name(replica, shared_tensors(blank)).items():
         if name not in _WEIGHTS and target.numel() and not target.is_meta:
             target.copy_(tensors[name])
@@ -327,7 +327,7 @@ class SyncerLink:
 
         if not is_current(first):
             return None
-        await self.in_thread(_TAKING, read_remainder, first.payload, ctx.replica)
+        await self.in_thread(_TAKING, _read_remainder, first.payload, ctx.replica)
         fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
         fragments = await self._fetch_weights(ctx, fetcher, syncer)
         next_round = first.version + 1  # the weights may have taken rounds
@@ -379,7 +379,7 @@ class SyncerLink:
             return False
         if remainder.version >= ctx.num_rounds:
             return True
-        tensors, _ = await self.in_thread(_TAKING, read_remainder, remainder.payload, ctx.replica)
+        tensors, _ = await self.in_thread(_TAKING, _read_remainder, remainder.payload, ctx.replica)
         async with ctx.task_group() as tasks:
             owners = enumerate(syncers_of(ctx, self.method))
             versions = [tasks.start(fetcher.version(owner, p)) for p, owner in owners]

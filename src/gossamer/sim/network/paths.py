@@ -4,9 +4,9 @@ A direct path uses its source's upload, its destination's download, and perhaps 
 its own. A relayed path is two such legs, to the relay and from it, which a transfer uses at the
 same time: the relay passes bytes on as they come.
 
-Distance costs what it costs TCP, with the default settings of Linux and packets of 1500 bytes.
-A connection begins with a window of ten packets, and does so again after a pause. The windows of
-Reno and CUBIC under loss are those of RFC 8312, section 5.1.
+Distance costs what it costs TCP, with the default settings of Linux and packets of 1500 bytes. A
+connection begins with a window of ten packets, and does so again after a pause. The windows of Reno
+and CUBIC under loss are those of RFC 8312, section 5.1.
 """
 
 import math
@@ -27,12 +27,12 @@ LARGE_ABOVE_BYTES = 1 << 20
 Pair = tuple[int, int]
 
 
-def window_rate(connections: int, round_trip_s: float) -> float:
+def _window_rate(connections: int, round_trip_s: float) -> float:
     """Return the bytes per second that the windows of so many connections allow."""
     return connections * WINDOW_BYTES / round_trip_s
 
 
-def slow_start_trips(num_bytes: float) -> float:
+def _slow_start_trips(num_bytes: float) -> float:
     """Return the round trips that are lost until so many bytes have left, or can be under way.
 
     The window doubles in each round trip. Before it is W, it has carried W in all: the work of one
@@ -41,13 +41,13 @@ def slow_start_trips(num_bytes: float) -> float:
     return math.log2(max(1.0, num_bytes / (2 * INITIAL_WINDOW_BYTES)))
 
 
-def tcp_startup_s(rate: float, round_trip_s: float) -> float:
+def _tcp_startup_s(rate: float, round_trip_s: float) -> float:
     """Return what a large transfer loses to slow start after a pause.
 
     Args:
         rate: bytes per second of its path. Connections that share it start side by side.
     """
-    return round_trip_s * slow_start_trips(min(rate * round_trip_s, WINDOW_BYTES))
+    return round_trip_s * _slow_start_trips(min(rate * round_trip_s, WINDOW_BYTES))
 
 
 def tolerated_loss(rate: float, connections: int, round_trip_s: float) -> float:
@@ -84,7 +84,7 @@ class SimPath:
             return 0  # a receiver grants room ahead, so no payload waits for an answer
         if num_bytes > LARGE_ABOVE_BYTES:
             return self.startup_ns
-        return min(self.startup_ns, round(slow_start_trips(num_bytes) * 2 * self.latency_ns))
+        return min(self.startup_ns, round(_slow_start_trips(num_bytes) * 2 * self.latency_ns))
 
 
 class SimPaths(dict[Pair, SimPath]):
@@ -155,10 +155,10 @@ class SimPaths(dict[Pair, SimPath]):
         round_trip_s = 2 * latency_ns / 1e9
         has_tcp = self._connections is not None and latency_ns > 0
         if has_tcp and (given is None or given.limit is None):  # a measured rate includes it
-            windows = window_rate(self._connections or 1, round_trip_s)
+            windows = _window_rate(self._connections or 1, round_trip_s)
             links.append(self._new_link(min(windows, BANDWIDTH_MAX)))
         rate = min(self.capacity[link] for link in links)
-        startup_s = tcp_startup_s(rate / RATE_PER_BYTE_PER_S, round_trip_s) if has_tcp else 0.0
+        startup_s = _tcp_startup_s(rate / RATE_PER_BYTE_PER_S, round_trip_s) if has_tcp else 0.0
         if given is not None and given.startup is not None:
             startup_s = given.startup
         return SimPath(tuple(links), rate, latency_ns, to_ns(startup_s), via)
