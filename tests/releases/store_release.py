@@ -264,7 +264,8 @@ def store_partial_merges(release: Release, target: Path) -> None:
     """Store a simulation and a real run with partial merges; the release's code stays changed."""
     shutil.copy(HERE / "released_matrix.py", release.work / "src")
     # A real model this small would stay dense. Tapes record the scale, so their replays have it.
-    rules = release.work / "src/gossamer/comm/context.py"
+    comm = release.work / "src/gossamer/comm"
+    rules = next(path for path in comm.glob("*.py") if "\nclass Rules:" in path.read_text())
     rules.write_text(rules.read_text().replace("scale: float = 1.0", "scale: float = 1e6"))
     method = DEFAULT + "\nfragments = 1"
     template = RECIPE.replace("inner_steps = 4", "")  # a given interval has dense merges
