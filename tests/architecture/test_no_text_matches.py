@@ -32,7 +32,7 @@ OF_OTHER_PROGRAMS = {  # whose errors have no types, such as ssh, torchrun or a 
 ONLY_FOR_DISPLAY = {  # they shorten a line, or keep it from being shown twice
     "cluster/relay/tunnels.py": 1,
     "launch/recipe_session.py": 1,
-    "launch/session.py": 1,
+    "launch/local_launch.py": 1,
     "launch/site_session.py": 1,
     "lab/plan/model.py": 1,
     "core/settings.py": 1,

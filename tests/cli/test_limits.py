@@ -26,8 +26,11 @@ Gossamer = Callable[..., Any]
 @pytest.fixture(autouse=True)
 def _no_launch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a limit that is not checked from starting hundreds of processes."""
-    for name in ("gossamer.cli.launch._run", "gossamer.launch.program_session.run_program"):
-        monkeypatch.setattr(name, lambda *_: pytest.fail("it was launched"))
+    for name in (
+        "gossamer.launch.recipe_session.run_recipe",
+        "gossamer.launch.program_session.run_program",
+    ):
+        monkeypatch.setattr(name, lambda *_, **__: pytest.fail("it was launched"))
 
 
 @pytest.mark.extended

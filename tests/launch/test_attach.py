@@ -9,7 +9,7 @@ import pytest
 
 from gossamer import cli
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.launch.programs import SiteProgram
+from gossamer.launch.programs import Program
 
 LAUNCH = ["launch", "--workers", "1", "--out", "run"]
 UNEDITED = """
@@ -34,9 +34,9 @@ trainer.train()
 def test_the_hook_imports_nothing_and_keeps_a_users_sitecustomize(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("print('once'); OWN = 7")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    program = SiteProgram((), tmp_path, WorkerEnvironment(), tmp_path, attaches=True)
+    program = Program((), tmp_path, WorkerEnvironment(), tmp_path, tmp_path, attaches=True)
     code = "import sys, sitecustomize as s; print(s.OWN, {'gossamer', 'torch'} & set(sys.modules))"
-    variables = os.environ | program.variables(None)
+    variables = os.environ | program.variables()
     told = subprocess.check_output([sys.executable, "-c", code], env=variables, text=True)
     assert told.split() == ["once", "7", "set()"]
 

@@ -10,8 +10,8 @@ import pytest
 
 from gossamer.cluster import outcome
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.launch.programs import SiteProgram
-from gossamer.launch.supervisor import Child, Supervisor, start_here
+from gossamer.launch.programs import Program
+from gossamer.launch.supervisor import Child, Supervisor
 
 FULL = Path("/dev/full")
 
@@ -23,7 +23,7 @@ def test_output_and_last_words_need_no_log(tmp_path: Path) -> None:
     lines: list[str] = []
 
     async def run() -> tuple[int, str]:
-        program = SiteProgram(words, tmp_path, WorkerEnvironment(), FULL)
+        program = Program(words, tmp_path, WorkerEnvironment(), FULL, tmp_path / "outcome")
         child = await Child.start(program, lambda _, fields: lines.append(fields["line"]))
         return await child.wait(), child.last_words()
 
@@ -33,13 +33,17 @@ def test_output_and_last_words_need_no_log(tmp_path: Path) -> None:
 def test_a_program_that_ends_for_its_full_disk_is_not_restarted(tmp_path: Path) -> None:
     script = "from gossamer.cluster import outcome; outcome.supervise_program(); "
     script += f"open({str(FULL)!r}, 'wb', buffering=0).write(b'x')"
-    program = SiteProgram((sys.executable, "-c", script), tmp_path, WorkerEnvironment(), FULL)
+    program = Program(
+        (sys.executable, "-c", script), tmp_path, WorkerEnvironment(), FULL, tmp_path / "outcome"
+    )
     kinds: list[str] = []
 
     async def run() -> None:
-        starter = partial(start_here, lambda _: program)
         await Supervisor(
-            starter, [0], restarts=3, emit=lambda _, kind, __: kinds.append(kind)
+            lambda number, emit: Child.start(program, partial(emit, number)),
+            [0],
+            restarts=3,
+            emit=lambda _, kind, __: kinds.append(kind),
         ).run()
 
     asyncio.run(run())

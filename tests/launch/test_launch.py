@@ -5,10 +5,9 @@ import json
 import signal
 import subprocess
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, ClassVar
+from typing import Any
 
 import pytest
 import torch
@@ -21,7 +20,7 @@ from gossamer.cli.init import KINDS
 from gossamer.cli.launch import _as_launched
 from gossamer.cli.processes import _coordinated, prepare_process, run_process
 from gossamer.cluster.checkpoints.worker import WorkerCheckpoints
-from gossamer.cluster.coordinator.server import Coordinator
+from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.export import export_averaged
 from gossamer.cluster.job import Job
 from gossamer.cluster.model.results import write_final
@@ -31,13 +30,13 @@ from gossamer.comm.context import MethodState
 from gossamer.core.files.run_files import worker_folder
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.launch.recipe_session import LaunchPlan, RecipeSession
+from gossamer.launch.programs import Program
 from gossamer.launch.supervisor import (
+    Child,
     Supervisor,
     describe_exit,
     parse_event,
     refusal_of,
-    start_here,
 )
 from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
@@ -242,9 +241,8 @@ class FakeProcess:
 
     host = "nowhere"
 
-    def __init__(self, code: int | None, *, stops: bool = True) -> None:
+    def __init__(self, code: int | None) -> None:
         self._code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._stops = stops
         self.outcome = refusal_of(code or 0, self.last_words())
         if code is not None:
             self._code.set_result(code)
@@ -257,8 +255,7 @@ class FakeProcess:
         return await self._code
 
     def stop(self) -> None:
-        if self._stops:
-            self._end(130)
+        self._end(130)
 
     def kill(self) -> None:
         self._end(-9)
@@ -270,48 +267,28 @@ class FakeProcess:
 class FakeStarter:
     """Each worker's processes end with these codes, one after the other; None: they live on."""
 
-    def __init__(self, codes: dict[int, list[int | None]], *, stops: bool = True) -> None:
-        self.codes, self.stops = codes, stops
+    def __init__(self, codes: dict[int, list[int | None]]) -> None:
+        self.codes = codes
         self.started: list[int] = []
 
     async def start(self, worker: int, tell: Any) -> FakeProcess:
         self.started.append(worker)
-        return FakeProcess(self.codes[worker].pop(0), stops=self.stops)
+        return FakeProcess(self.codes[worker].pop(0))
 
 
 Told = list[tuple[int, str, dict[str, Any]]]
 
 
 def supervise(
-    codes: dict[int, list[int | None]], *, restarts: int = 3, stops: bool = True
+    codes: dict[int, list[int | None]], *, restarts: int = 3
 ) -> tuple[Supervisor, FakeStarter, Told]:
     told: Told = []
-    starter = FakeStarter(codes, stops=stops)
+    starter = FakeStarter(codes)
     supervisor = Supervisor(
         starter.start, list(codes), restarts=restarts, pauses_s=(0.001, 0.002),
         emit=lambda worker, kind, fields: told.append((worker, kind, fields)),
     )  # fmt: skip
     return supervisor, starter, told
-
-
-@pytest.mark.processes
-async def test_a_process_that_hangs_does_not_keep_a_run_from_ending(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    recipe = recipe_of()
-    folder = RunFolder.create(tmp_path / "run", recipe)
-    places = SimpleNamespace(listen="127.0.0.1:0")
-    session = RecipeSession(LaunchPlan(recipe, job_of(recipe), folder), places, ClusterView(""))
-    session._supervisor, _, _ = supervise({0: [0], 1: [None]}, stops=False)
-    coordinator = session._coordinator = Coordinator(session._settings)
-    await coordinator.start()
-    coordinator.membership.seats[1].cause = "hang"
-    coordinator.ended.set()
-    monkeypatch.setattr("gossamer.launch.session.REFRESH_S", 0.01)
-    await session._supervise()
-    await coordinator.close(0.0)
-    folder.close()
-    assert "worker 1 is killed, as it hangs" in capsys.readouterr().err
 
 
 def test_a_worker_whose_step_hangs_ends_without_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -351,23 +328,11 @@ async def test_restarts_are_bounded() -> None:
 
 
 @pytest.mark.processes
-async def test_who_is_refused_is_not_started_again_and_ends_the_others() -> None:
-    supervisor, starter, _ = supervise({0: [None], 1: [2]})
-    with pytest.raises(ConfigError, match=r"^worker 1: last words$"):
-        await supervisor.run()
+async def test_who_is_refused_is_not_started_again() -> None:
+    supervisor, starter, _ = supervise({0: [0], 1: [2]})
+    await supervisor.run()
     assert sorted(starter.started) == [0, 1]
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize(("stops", "late"), [(True, []), (False, [0, 1])])
-async def test_stopping_asks_first_and_kills_who_is_late(stops: bool, late: list[int]) -> None:
-    supervisor, starter, _ = supervise({0: [None], 1: [None]}, stops=stops)
-    running = asyncio.create_task(supervisor.run())
-    while len(starter.started) < 2:
-        await asyncio.sleep(0)
-    assert await supervisor.stop(0.05) == late
-    await asyncio.wait_for(running, PATIENCE_S)
-    assert sorted(starter.started) == [0, 1]
+    assert supervisor.workers[1].state == "given up"
 
 
 @pytest.mark.processes
@@ -383,7 +348,7 @@ async def test_who_is_being_started_when_all_are_stopped_is_stopped_too() -> Non
     supervisor._starter = start_slowly
     running = asyncio.create_task(supervisor.run())
     await begins.wait()
-    assert await supervisor.stop(0.05) == []
+    supervisor.stop_restarting()
     is_there.set()
     await asyncio.wait_for(running, PATIENCE_S)
 
@@ -404,23 +369,12 @@ sys.exit(int(sys.argv[1]))
 """
 
 
-@dataclass(frozen=True)
-class Script:
-    """A program of Python's."""
-
-    log: Path
-    text: str
-    is_own: ClassVar[bool] = False
-
-    def command(self, host: str | None) -> list[str]:
-        return [sys.executable, "-c", self.text, "3"]
-
-    def variables(self, host: str | None) -> dict[str, str]:
-        return {}
-
-
-class OwnScript(Script):
-    is_own = True
+async def start_script(log: Path, text: str, told: Told, *, is_tied: bool = False) -> Child:
+    """Start a program of Python's, whose events go to `told`."""
+    words = (sys.executable, "-c", text, "3")
+    outcome = log.with_name("outcome")
+    program = Program(words, Path.cwd(), WorkerEnvironment(), log, outcome, is_tied=is_tied)
+    return await Child.start(program, lambda kind, fields: told.append((0, kind, fields)))
 
 
 @pytest.mark.processes
@@ -428,12 +382,10 @@ async def test_a_local_process_tells_its_events_and_its_last_words(tmp_path: Pat
     told: Told = []
 
     log = tmp_path / "worker-004" / "log.txt"
-    process = await start_here(
-        lambda worker: Script(log, CHILD), 4, lambda *event: told.append(event)
-    )
+    process = await start_script(log, CHILD, told, is_tied=True)
     assert await process.wait() == 3
     assert process.last_words() == "oh no"
-    assert told == [(4, "boundary", {"round": 1})]
+    assert told == [(0, "boundary", {"round": 1})]
     assert (tmp_path / "worker-004" / "log.txt").read_text() == "oh no\n"
 
 
@@ -446,8 +398,7 @@ async def test_the_cause_is_taken_from_torchruns_report(
     failures[0].timestamp = failures[1].timestamp + 1
     report = ChildFailedError("train.py", failures)
     output = f"[rank1]: KeyError: 'text'\n[rank0]: RuntimeError: connection closed\n{report}"
-    script = OwnScript(tmp_path / "log", f"raise SystemExit({output!r})")
-    process = await start_here(lambda worker: script, 0, lambda *_: None)
+    process = await start_script(tmp_path / "log", f"raise SystemExit({output!r})", [])
     assert await process.wait() == 1
     assert process.last_words() == f"rank 1: {cause}"
 
@@ -455,7 +406,7 @@ async def test_the_cause_is_taken_from_torchruns_report(
 @pytest.mark.processes
 async def test_the_log_of_a_killed_process_is_not_given_as_the_cause(tmp_path: Path) -> None:
     text = "import os; os.write(2, b'loading data'); os.kill(os.getpid(), 9)"
-    process = await start_here(lambda worker: Script(tmp_path / "log", text), 0, lambda *_: None)
+    process = await start_script(tmp_path / "log", text, [], is_tied=True)
     assert await process.wait() == -signal.SIGKILL
     assert (tmp_path / "log").read_text() == "loading data"
     assert process.last_words() == ""
@@ -472,12 +423,10 @@ print("\rinner 1\x1b[A\n\rinner 2\x1b[Aloss 2.0", flush=True)
 print("the end", end="", file=sys.stderr)
 """
 
-    process = await start_here(
-        lambda worker: OwnScript(tmp_path / "log", says), 1, lambda *event: told.append(event)
-    )
+    process = await start_script(tmp_path / "log", says, told)
     assert await process.wait() == 0
     assert process.last_words() == "the end"
-    lines = [fields["line"] for worker, kind, fields in told if (worker, kind) == (1, "says")]
+    lines = [fields["line"] for _, kind, fields in told if kind == "says"]
     assert lines == ["x" * 200_000, '{"kind": "end"}', "3%", "loss 2.0", "the end"]
     assert (tmp_path / "log").read_text().splitlines() == lines
 

@@ -21,7 +21,7 @@ from gossamer.cluster.settings import ClusterSettings
 from gossamer.core.files.checkpoint_folders import FolderLock, complete, seal
 from gossamer.errors import ConfigError
 from gossamer.launch.program_session import new_run, stopped_run
-from gossamer.launch.programs import SiteProgram
+from gossamer.launch.programs import Program
 from gossamer.launch.resources import Needs, resources_of
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
@@ -337,12 +337,17 @@ def test_each_worker_on_this_machine_has_gpus_of_its_own(
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
     with resources_of("local", Needs(2, gpus=2), ClusterSettings(), tmp_path) as places:
         programs = [
-            SiteProgram(
-                ("x",), tmp_path, WorkerEnvironment(), tmp_path / "log", places.devices(worker)
+            Program(
+                ("x",),
+                tmp_path,
+                WorkerEnvironment(),
+                tmp_path,
+                tmp_path,
+                devices=places.devices(worker),
             )
             for worker in range(2)
         ]
-    seen = [program.variables(None)["CUDA_VISIBLE_DEVICES"] for program in programs]
+    seen = [program.variables()["CUDA_VISIBLE_DEVICES"] for program in programs]
     assert seen == ["4,5", "6,7"]
 
 

@@ -16,7 +16,7 @@ from gossamer.cluster.coordinator.store import Store, peek_state
 from gossamer.cluster.model.selection import read_label
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.launch import places, site_session, supervisor
-from gossamer.launch.programs import SiteProgram
+from gossamer.launch.programs import Program
 from gossamer.launch.site_file import read_site_file
 from gossamer.launch.site_programs import prepared_of
 from gossamer.runtime.membership.protocol import Rollback
@@ -150,7 +150,7 @@ def test_a_site_that_loads_or_restarts_ends_with_the_run(
         phase = "ended" if Path("started").exists() else "running"
         return Mock(phase=phase, failure=failure, prepared=prepared, workers=[], events=[])
 
-    monkeypatch.setattr(SiteProgram, "command", lambda *_: ["sh", "-c", f"echo >>started; {then}"])
+    monkeypatch.setattr(Program, "command", lambda *_: ["sh", "-c", f"echo >>started; {then}"])
     with monkeypatch.context() as answering:
         answering.setattr(site_session.SiteSession, "_status", status)
         first = gossamer("start", SITE, "--", "true")

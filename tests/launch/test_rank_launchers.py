@@ -7,7 +7,7 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.errors import ConfigError
-from gossamer.launch.programs import SiteProgram
+from gossamer.launch.programs import Program
 from gossamer.launch.rank_launchers import failed_rank, with_free_port
 
 
@@ -25,9 +25,9 @@ def test_deepspeed_on_one_node_gets_a_free_port_before_the_users_options():
 
 
 def test_accelerate_gets_a_port_only_where_it_cannot_have_several_nodes(tmp_path):
-    given = ("accelerate", "launch", "train.py"), tmp_path, WorkerEnvironment(), tmp_path
-    assert SiteProgram(*given).command(None)[-2].startswith("--main_process_port=")
-    assert SiteProgram(*given, outcome=tmp_path).command(None)[-2] == "launch"
+    given = ("accelerate", "launch", "train.py"), tmp_path, WorkerEnvironment(), tmp_path, tmp_path
+    assert Program(*given, is_local=True).command()[-2].startswith("--main_process_port=")
+    assert Program(*given).command()[-2] == "launch"
 
 
 @pytest.mark.parametrize(
@@ -45,8 +45,10 @@ def test_the_cause_is_found_before_deepspeeds_report(output):
 
 
 def test_a_rank_that_deepspeed_starts_over_ssh_does_not_train_alone(tmp_path, monkeypatch):
-    program = SiteProgram(("deepspeed",), tmp_path, WorkerEnvironment("127.0.0.1:1"), tmp_path)
-    for name, value in program.variables(None).items():
+    program = Program(
+        ("deepspeed",), tmp_path, WorkerEnvironment("127.0.0.1:1"), tmp_path, tmp_path
+    )
+    for name, value in program.variables().items():
         if name.startswith("PYTHON"):
             monkeypatch.setenv(name, value)
     with pytest.raises(ConfigError, match="--no_ssh"):

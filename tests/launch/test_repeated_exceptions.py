@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.launch.programs import SiteProgram
-from gossamer.launch.supervisor import Supervisor, start_here
+from gossamer.launch.programs import Program
+from gossamer.launch.supervisor import Child, Supervisor
 from gossamer.launch.tracebacks import TracebackFilter, lasting_exception
 
 
@@ -62,11 +62,14 @@ def test_no_line_of_an_unfinished_traceback_is_lost() -> None:
 def test_restarts_end_early(tmp_path: Path, code: str, starts: int, tracebacks: int) -> None:
     head = "from gossamer.cluster.outcome import *; log = open('n', 'a'); log.write('x')"
     words = sys.executable, "-c", f"{head}; attempt = log.tell(); {code}"
-    program = SiteProgram(words, tmp_path, WorkerEnvironment(), tmp_path / "log")
+    program = Program(words, tmp_path, WorkerEnvironment(), tmp_path / "log", tmp_path / "outcome")
     events: list[Any] = []
-    starter = partial(start_here, lambda _: program)
     supervisor = Supervisor(
-        starter, [0], restarts=2, emit=lambda *e: events.append(e), pauses_s=[0]
+        lambda number, emit: Child.start(program, partial(emit, number)),
+        [0],
+        restarts=2,
+        emit=lambda *e: events.append(e),
+        pauses_s=[0],
     )
     asyncio.run(supervisor.run())
     assert (tmp_path / "n").read_text() == "x" * starts

@@ -4,16 +4,17 @@ import os
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from gossamer.launch.local_console import LocalConsole
 from gossamer.launch.repeats import FORM_KEPT_S, WAIT_S, RepeatFilter
-from gossamer.launch.site_lines import SiteLines
 from gossamer.launch.ssh.connection.node import Node, nodes_of
 from gossamer.launch.ssh.console import Console
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.notices import details_to
+from gossamer.notices import DETAILS_VARIABLE, details_to
 from harnesses.ssh_hosts import ACTIVATE, missing, put, ssh_hosts
 
 TRAIN = """
@@ -149,12 +150,15 @@ def test_the_lines_of_a_host_that_is_far_ahead_stand_for_the_leads() -> None:
 
 
 @pytest.mark.parametrize("hides_repeats", [True, False])
-def test_a_local_launch_shows_like_lines_once_and_whole_tracebacks(hides_repeats: bool) -> None:
+def test_a_local_launch_shows_like_lines_once_and_whole_tracebacks(
+    hides_repeats: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     console: list[str] = []
-    lines = SiteLines(console.append, hides_repeats=hides_repeats)
+    monkeypatch.setenv(DETAILS_VARIABLE, os.devnull)
+    lines = LocalConsole(Mock(is_live=hides_repeats, forward=console.append), str)
     output = [(1, "loss 2.1"), (0, "loss 2.3"), (1, "a slow disk"), (0, "  File"), (1, "  File")]
     for site, line in output:
-        lines.add(site, line, leads=site == 0, is_traceback="File" in line)
+        lines.on_line(site, line, leads=site == 0, is_traceback="File" in line)
     lines.show_due(wait_s=0)
     expected = output[hides_repeats:]
     assert sorted(console) == sorted(f"{site} | {line}" for site, line in expected)

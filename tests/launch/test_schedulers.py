@@ -131,9 +131,8 @@ def test_ray_reserves_the_gpu_of_a_recipe_for_workers_only(
     ray.nodes.return_value = [node]
     monkeypatch.setattr(ray_backend, "ray_cluster", lambda: nullcontext(ray))
     needs = Needs(2, syncers=1, gpus=given, device=device)
-    with resources_of("ray", needs, ClusterSettings(), Path()) as places:
-        places.starter(MagicMock(), "127.0.0.1:7700")
-    (bundles,) = ray.util.placement_group.call_args.args
+    with resources_of("ray", needs, ClusterSettings(), Path()):
+        (bundles,) = ray.util.placement_group.call_args.args
     assert [bundle.get("GPU", 0) for bundle in bundles] == [reserved, reserved, 0]
 
 

@@ -16,7 +16,8 @@ from safetensors.torch import load_file
 from gossamer.cluster.outcome import Outcome
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.launch import site_session
-from gossamer.launch.programs import SiteProgram
+from gossamer.launch.programs import Program
+from gossamer.launch.site_file import read_site_file
 from gossamer.notices import notify
 from harnesses.command_line import folder, gossamer
 from harnesses.machines import Machines
@@ -264,7 +265,7 @@ def test_a_late_site_says_so_once_and_loses_no_other_line(
 ) -> None:
     prepare(gossamer, machines.address)
     script = "echo late too late >$GOSSAMER_OUTCOME; echo error: else; echo error: too late; exit 3"
-    monkeypatch.setattr(SiteProgram, "command", lambda *_: ["sh", "-c", script])
+    monkeypatch.setattr(Program, "command", lambda *_: ["sh", "-c", script])
     monkeypatch.setattr(
         site_session.SiteSession, "_status", AsyncMock(return_value=Mock(prepared=None))
     )
@@ -277,10 +278,10 @@ def test_a_site_that_is_still_loading_ends_at_a_stop_or_drain(
     gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyPatch, request_: str
 ) -> None:
     prepare(gossamer, machines.address)
-    monkeypatch.setattr(SiteProgram, "command", lambda *_: ["sleep", "60"])
+    monkeypatch.setattr(Program, "command", lambda *_: ["sleep", "60"])
     monkeypatch.setattr(site_session, "LOOK_S", 0.01)
     monkeypatch.setattr(site_session, "LINGER_S", 0.01)
-    file = site_session.read_site_file(Path(SITE))
+    file = read_site_file(Path(SITE))
     prepared = site_session.prepared_of(file)
     fields = {"worker": file.worker, "is_drained": True}
     calm = Mock(prepared=prepared, workers=[], events=[Mock(fields=fields, age_s=1e6)])

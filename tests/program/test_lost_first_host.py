@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.outcome import LAUNCHED_VARIABLE, read_outcome
+from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, read_outcome
 from gossamer.cluster.process.ending import offers, stranding
 from gossamer.decoupled.token_budget import ROUND_UNITS
 from gossamer.errors import RunFailed
@@ -94,7 +94,8 @@ def test_a_survivor_gives_up_and_its_resume_trains_only_what_is_missing(
 ) -> None:
     monkeypatch.setattr(stranding, "STRANDED_LEAST_S", 0.5)
     monkeypatch.setattr(stranding, "STRANDED_DEADLINES", 0)
-    monkeypatch.setenv(LAUNCHED_VARIABLE, str(tmp_path / "outcome"))
+    monkeypatch.setenv(LAUNCHED_VARIABLE, "1")
+    monkeypatch.setenv(OUTCOME_VARIABLE, str(tmp_path / "outcome"))
     rates: list[dict[int, float]] = [{}, {}]  # by worker and example
     meeting = threading.Barrier(3, timeout=PATIENCE_S)
 

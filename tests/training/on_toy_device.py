@@ -49,7 +49,7 @@ from gossamer.core.seeding import torch_stream
 from gossamer.core.tensors.streams import on_stream
 from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.launch.recipe_session import LaunchPlan, Measurer
+from gossamer.launch.recipe_session import Measurer, RecipePlan
 from gossamer.methods import METHODS, RECOMMENDED, Method, build_method
 from gossamer.program.ending.held_weights import HeldWeights
 from gossamer.program.engine.step_figures import SampleCounts
@@ -457,7 +457,7 @@ def test_the_launcher_evaluates_without_a_replicas_room(
     cases = ((TinyMLP(), 2 * size, "toy"), (TinyMLP(), size, "cpu"), (Hungry(), 2 * size, "cpu"))
     for task, free_bytes, device in cases:
         monkeypatch.setattr(Module, "free_bytes", free_bytes)
-        plan = LaunchPlan(
+        plan = RecipePlan(
             load_recipe(Path("cluster")), replace(job, task=task), RunFolder(tmp_path)
         )
         measurer = Measurer(plan)
@@ -490,7 +490,7 @@ def test_the_launcher_leaves_the_device_to_the_workers(
 
     job = Job(gm.DiLoCo(), Tuned(), Training(device="toy", workers=1))
     _, (replica,) = job.on_host().build_engine().new_replicas(1)
-    plan = LaunchPlan(load_recipe(Path("cluster")), job, RunFolder(tmp_path))
+    plan = RecipePlan(load_recipe(Path("cluster")), job, RunFolder(tmp_path))
     at_start: list[object] = []
     with closing(Measurer(plan)) as measurer:
         asyncio.run(measurer.of_start(lambda: at_start.append(evaluated[0][1]())))

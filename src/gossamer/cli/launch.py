@@ -34,17 +34,15 @@ from gossamer.core.files.run_files import (
     WORKER_GLOB,
 )
 from gossamer.core.shell import gossamer_command, print_note
-from gossamer.core.units import format_bytes, format_workers
+from gossamer.core.units import format_bytes
 from gossamer.errors import ConfigError
-from gossamer.events import Start
 from gossamer.notices import notify
 from gossamer.recipe.runtime_support import unplayed
 
 if TYPE_CHECKING:
     from gossamer.cluster.job import Job
-    from gossamer.launch.recipe_session import LaunchPlan
+    from gossamer.launch.recipe_session import RecipePlan
     from gossamer.launch.resources import On
-    from gossamer.launch.results import RunResults
     from gossamer.recipe.loading import Recipe
 
 _PROCESS_BYTES = 150 * 10**6  # at least, of its own, once it has imported PyTorch
@@ -305,7 +303,7 @@ def _print_other_model(folder: Path) -> None:
 
 def _plan(
     recipe: Path | None, changes: list[str], out: Path | None, resume: Path | None, on: On
-) -> LaunchPlan:
+) -> RecipePlan:
     if resume is not None:
         return _resumed(resume, recipe, changes, on)
     if recipe is not None:
@@ -317,9 +315,10 @@ def _plan(
 
 
 def _launch_recipe(
-    plan: LaunchPlan, on: On, gpus: int | None, *, json: bool, metrics: str | None, verbose: bool
+    plan: RecipePlan, on: On, gpus: int | None, *, json: bool, metrics: str | None, verbose: bool
 ) -> None:
     from gossamer.cluster.model.best_record import BestRecord
+    from gossamer.launch.recipe_session import run_recipe
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.tables import comparison_table, stdout_console
     from gossamer.runtime.measure.rising_loss import overshoot_warning
@@ -333,7 +332,7 @@ def _launch_recipe(
             "this run ignores cluster.listen: on Ray each process takes a free port",
             severity="info",
         )
-    results = _run(plan, on, gpus, metrics, verbose=verbose)
+    results = run_recipe(plan, on, gpus, metrics, verbose=verbose)
     summary = results.summary
     verdict = BestRecord.read(plan.folder.path, None).verdict
     kept = verdict.best.round if verdict and verdict.best else None
@@ -350,24 +349,30 @@ def _launch_recipe(
     note_results(results)
 
 
-def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan:
+def _new(path: Path, changes: list[str], out: Path | None, on: On) -> RecipePlan:
     from gossamer.deployment import job_of
-    from gossamer.launch.recipe_session import LaunchPlan
+    from gossamer.launch.recipe_session import RecipePlan
     from gossamer.recipe.loading import with_outer_values
     from gossamer.report.run_folder import RunFolder
 
     recipe = with_outer_values(_as_launched(load_cluster_recipe(path, changes)))
     job = job_of(recipe)
     _check_machine(recipe, job, on)
-    return LaunchPlan(recipe, job, RunFolder.create(out, recipe))
+    return RecipePlan(recipe, job, RunFolder.create(out, recipe))
 
 
-def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> LaunchPlan:
+def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> RecipePlan:
     from gossamer.cli.train import changed_recipe, check_end, with_other_end
     from gossamer.cluster.changes import MAY_CHANGE, check_changes
     from gossamer.cluster.coordinator.store import peek_state
     from gossamer.deployment import job_of
-    from gossamer.launch.recipe_session import STORE, LaunchPlan, clear, first_round, step_offsets
+    from gossamer.launch.recipe_session import (
+        STORE_FILE,
+        RecipePlan,
+        clear,
+        first_round,
+        step_offsets,
+    )
     from gossamer.launch.rollback import set_results_aside
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
@@ -401,60 +406,15 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
     job = job_of(asked)
     _check_machine(asked, job, on)  # refused while the folder is still as it was
     earlier = folder.reopen_after(asked, common_round)
-    stored = peek_state(path / STORE)
+    stored = peek_state(path / STORE_FILE)
     clear(path)  # now that no other process has the folder
-    return LaunchPlan(asked, job, folder, run_id, earlier, stored)
+    return RecipePlan(asked, job, folder, run_id, earlier, stored)
 
 
 def _as_launched(recipe: Recipe) -> Recipe:
     """Return the recipe as a launch runs it: by default each process has one thread."""
     run = recipe.run.model_copy(update={"threads": recipe.run.threads or 1})
     return recipe.model_copy(update={"run": run})
-
-
-def _run(
-    plan: LaunchPlan, on: On, gpus: int | None, metrics: str | None, *, verbose: bool
-) -> RunResults:
-    """Run a launch plan. Errors get notes: where the files are, and how to continue."""
-    import torch
-
-    from gossamer.launch.recipe_session import STORE, RecipeSession
-    from gossamer.launch.resources import Needs, resources_of
-    from gossamer.launch.session import follow
-
-    recipe = plan.recipe
-    folder = plan.folder
-    threads = recipe.run.threads or 1
-    workers = recipe.train.workers
-    torch.set_num_threads(threads)
-    plan.folder.record(
-        "start",
-        dict(Start(method=recipe.method.name, workers=workers, seed=recipe.seed, world="cluster")),
-    )
-    needs = Needs(
-        workers,
-        recipe.method.num_syncers,
-        cpus=threads,
-        gpus=gpus,
-        device=recipe.train.device,
-    )
-    try:
-        return follow(
-            f"{recipe.method.name}, {format_workers(workers)}",
-            folder.path,
-            resources_of(on, needs, recipe.cluster, folder.path),
-            lambda resources, view: RecipeSession(plan, resources, view),
-            metrics,
-            verbose=verbose,
-        )
-    except ConfigError:
-        if plan.run_id is None and not any(folder.path.glob(WORKER_GLOB)):
-            for file in folder.path.glob(f"{STORE}*"):
-                file.unlink()  # or the same --out would be refused the next time
-            folder.discard()
-        raise
-    finally:
-        folder.close()
 
 
 def _check_machine(recipe: Recipe, job: Job, on: On) -> None:

@@ -617,7 +617,7 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
     """Run a process to its end, and report the result to the launcher or the user."""
     from gossamer.cluster.progress_lines import print_progress
 
-    if not (tied or is_supervised()):  # else another process may have the same console
+    if not is_supervised():  # else another process may have the same console
         process.show_progress = print_progress
     if tied:
         process.notices.on_info = _pass_to_launcher
@@ -669,7 +669,7 @@ async def take_part(process: Process, *, tied: bool) -> dict[str, Any]:
     if tied:
         orphaned = partial(stop, "its launcher has ended")
         threading.Thread(target=wait_for_launcher, args=(loop, orphaned), daemon=True).start()
-    with signals_call(stop_saved, aborts=not (tied or is_supervised()), terminate=terminate):
+    with signals_call(stop_saved, aborts=not is_supervised(), terminate=terminate):
         try:
             return await process.run()
         except asyncio.CancelledError:

@@ -169,7 +169,7 @@ def start(
     require_cluster_extra()
     with large_imports():
         from gossamer.launch.site_programs import SiteOptions
-        from gossamer.launch.site_session import start_site
+        from gossamer.launch.site_start import start_site
 
     give_name(name)
     options = SiteOptions(

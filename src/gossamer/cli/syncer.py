@@ -174,7 +174,7 @@ async def _wait_for_settings(link: ProcessLink, *, tied: bool) -> RunSettings:
         threading.Thread(
             target=wait_for_launcher, args=(task.get_loop(), stop), daemon=True
         ).start()
-    with signals_call(stop, aborts=not (tied or is_supervised())):
+    with signals_call(stop, aborts=not is_supervised()):
         await asyncio.wait([task])
     await asyncio.sleep(0)  # for a signal that has come together with the settings
     if is_stopped.is_set():

@@ -32,7 +32,7 @@ from gossamer.notices import notify
 from gossamer.stored.runs import current_outcome
 
 OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
-LAUNCHED_VARIABLE = "GOSSAMER_LAUNCH_OUTCOME"  # the same under `gossamer launch`
+LAUNCHED_VARIABLE = "GOSSAMER_LAUNCH_OUTCOME"  # set under `gossamer launch`, to anything
 RESTARTS = "the run restarts, for a rollback or with new settings"
 
 Ending = Literal[
@@ -105,7 +105,7 @@ class Outcome(NamedTuple):
 
 
 def is_supervised() -> bool:
-    """Return whether `gossamer start` has started this process."""
+    """Return whether `gossamer start` or `gossamer launch` has started this process."""
     return bool(os.environ.get(OUTCOME_VARIABLE))
 
 
@@ -120,7 +120,7 @@ def resuming_command() -> str:
 
 
 def _own_file() -> str | None:
-    return os.environ.get(OUTCOME_VARIABLE) or os.environ.get(LAUNCHED_VARIABLE)
+    return os.environ.get(OUTCOME_VARIABLE)
 
 
 def report_outcome(
@@ -147,10 +147,10 @@ def report_round(index: int) -> None:
             Path(f"{path}.round").write_text(str(index), "utf-8")
 
 
-def reported_round(path: Path | None) -> int:
+def reported_round(path: Path) -> int:
     """Return the round that was last reported beside an outcome file; 0 if none was."""
     with suppress(OSError, ValueError):
-        return int(Path(f"{path}.round").read_bytes()) if path else 0
+        return int(Path(f"{path}.round").read_bytes())
     return 0
 
 
@@ -195,9 +195,9 @@ def read_outcome(path: Path) -> Outcome | None:
     return first
 
 
-def read_run_end(path: Path | None) -> Outcome | None:
+def read_run_end(path: Path) -> Outcome | None:
     """Return the outcome in a file, if it says that the run has ended."""
-    outcome = read_outcome(path) if path else None
+    outcome = read_outcome(path)
     return outcome if outcome and outcome.is_run_end else None
 
 

@@ -1,6 +1,6 @@
 """A launched run whose workers are programs of the user's own: from its plan to the summary."""
 
-import math
+import asyncio
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,45 +12,38 @@ from pydantic import Field
 
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.store import peek_state
-from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.model.results import read_summary
 from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.process.data.position import ENDLESS
 from gossamer.cluster.record.folder_settings import configurations_in
-from gossamer.cluster.settings import check_given_rounds
+from gossamer.cluster.settings import CoordinatorSettings, check_given_rounds
 from gossamer.core.checks import LOCAL_WORKERS_MAX, check_limit
 from gossamer.core.files.atomic import PROGRAM_JSON, to_json, write_atomically
 from gossamer.core.files.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.core.files.metrics_file import METRICS, MetricsFile
-from gossamer.core.files.run_files import (
-    PROGRAM_MODEL,
-    SUMMARY,
-    SYNCER_GLOB,
-    WORKER_GLOB,
-    syncer_folder,
-    worker_folder,
-)
+from gossamer.core.files.run_files import PROGRAM_MODEL, SUMMARY, SYNCER_GLOB, WORKER_GLOB
 from gossamer.core.settings import Settings
-from gossamer.core.units import format_workers
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.events import Failed
+from gossamer.launch.local_launch import launch_here
+from gossamer.launch.local_record import LaunchRecord
+from gossamer.launch.local_sites import LOG, Work
 from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_recipe import of_user_loops, program_settings
-from gossamer.launch.programs import NOT_ATTACHED, Program, RecipeProgram, SiteProgram
+from gossamer.launch.programs import NOT_ATTACHED
 from gossamer.launch.rank_launchers import ranks_started_by
-from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
-from gossamer.launch.resources import Needs, On, Resources, resources_of
+from gossamer.launch.recipe_session import STORE_FILE, clear, first_round, step_offsets
+from gossamer.launch.resources import Needs, On, resources_of
 from gossamer.launch.results import RunResults, export_newest, write_results
 from gossamer.launch.rollback import set_results_aside
-from gossamer.launch.session import LAUNCH_LOG, Session, follow
-from gossamer.launch.site_lines import SiteLines
+from gossamer.launch.site_file import PreparedSettings
+from gossamer.launch.site_programs import SiteOptions
 from gossamer.launch.summary import summary_of
 from gossamer.methods.auto_outer import is_auto
-from gossamer.notices import hides_details, notify
+from gossamer.notices import notify
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe
-from gossamer.report.cluster_view import ClusterView
 from gossamer.report.run_folder import (
     RunFolder,
     claim_folder,
@@ -61,8 +54,6 @@ from gossamer.report.run_folder import (
 from gossamer.runtime.membership.persistence import stored_status
 from gossamer.runtime.membership.protocol import Status, WorkerStatus
 from gossamer.stored.settings import open_options
-
-PATIENCE_S = 10.0  # after the last round, until the programs that still run are named
 
 
 class LaunchedProgram(Settings):
@@ -198,7 +189,7 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
         raise ConfigError(f"--rounds {asked.rounds}: {rounds_done} are done; give as many or more")
     FolderLock(folder).release()  # which refuses before anything is changed
     earlier = read_summary(folder)
-    stored = peek_state(folder / STORE)
+    stored = peek_state(folder / STORE_FILE)
     if stored is not None and asked.rounds is not None:
         check_given_rounds(stored, new, remedy="leave --rounds out")
     if ended is not None:
@@ -214,7 +205,7 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
 
 def _end_without_checkpoint(folder: Path, saved_round: int) -> Status | None:
     """Return a run's status if its workers have finished, and their models are newer than that."""
-    stored = peek_state(folder / STORE)
+    stored = peek_state(folder / STORE_FILE)
     if stored is None or stored["membership"]["phase"] != "ended":
         return None
     status = stored_status(stored)
@@ -289,14 +280,8 @@ def run_program(
     try:
         if plan.ended is not None:
             return _complete(folder, plan.ended)
-        return follow(
-            f"{recipe.method.name}, {format_workers(asked.workers)}",
-            folder,
-            resources_of(asked.on, needs, recipe.cluster, folder),
-            lambda resources, view: ProgramSession(plan, resources, view),
-            metrics,
-            verbose=verbose,
-        )
+        resources = resources_of(asked.on, needs, recipe.cluster, folder)
+        return launch_here(ProgramRecord(plan), resources, metrics, verbose=verbose)
     except ConfigError:
         if not any(complete(worker) for worker in folder.glob(WORKER_GLOB)):
             _discard(folder)  # or the same --out would be refused the next time
@@ -317,8 +302,8 @@ def _complete(folder: Path, status: Status) -> RunResults:
 
 def _discard(folder: Path) -> None:
     """Remove what was written for a run that was refused, and nothing that its programs wrote."""
-    written: tuple[str, ...] = (PROGRAM_JSON, f"{STORE}*", f"{WORKER_GLOB}/log.txt")
-    written += (f"{SYNCER_GLOB}/log.txt", f"{SYNCER_GLOB}/{LOCK}", METRICS, LAUNCH_LOG)
+    written: tuple[str, ...] = (PROGRAM_JSON, f"{STORE_FILE}*", f"{WORKER_GLOB}/{LOG}")
+    written += (f"{SYNCER_GLOB}/{LOG}", f"{SYNCER_GLOB}/{LOCK}", METRICS, LOG)
     for pattern in (*written, LOCK, f"{WORKER_GLOB}/{LOCK}"):
         for file in folder.glob(pattern):
             file.unlink()
@@ -327,35 +312,30 @@ def _discard(folder: Path) -> None:
             path.rmdir()
 
 
-class ProgramSession(Session):
-    """A session whose workers are programs that join by themselves."""
+class ProgramRecord(LaunchRecord):
+    """The record of programs, which the launcher knows only from the coordinator's status."""
 
-    stopping = "stopping the programs (Ctrl-C again stops at once)"
-    _runs_programs = True
-    too_late = "killed, as they did not end in time"
-
-    def __init__(self, plan: ProgramPlan, resources: Resources, view: ClusterView) -> None:
+    def __init__(self, plan: ProgramPlan) -> None:
         self._plan = plan
-        recipe, configuration = plan.asked.resolved()
-        settings = coordinator_of(
-            recipe,
-            configuration,
-            store=plan.folder / STORE,
-            listen=resources.listen,
-            run_id=plan.run_id,
-        ).model_copy(update={"step_offsets": plan.step_offsets})
-        # The lines that it prints count from here; the summary is folded from the journals.
-        earlier = {"round": plan.first_round, "time_s": 0.0, "totals": {}}
-        super().__init__(
-            settings, resources, view, restarts=recipe.cluster.restarts, earlier=earlier
+        asked = plan.asked
+        recipe, self._configuration = asked.resolved()
+        settings = PreparedSettings(
+            method=asked.method,
+            workers=asked.workers,
+            rounds=asked.rounds,
+            # The others are the launcher's own.
+            changes=tuple(c for c in asked.changes if not c.strip().startswith("cluster.")),
         )
-        self._former_state = plan.stored
-        # A pipe gets all lines, as scripts read each site's results from it.
-        self._lines = SiteLines(view.forward, hides_repeats=view.is_live and hides_details())
-        self._about = {
+        options = SiteOptions(words=asked.words, attach=asked.attach)
+        work = Work(plan.folder, recipe, options, settings, asked.directory)
+        # The summary is folded from the journals, so the totals need not continue.
+        super().__init__(
+            work, {"round": plan.first_round, "time_s": 0.0, "totals": {}}, plan.stored
+        )
+        self._about: dict[str, Any] = {
             "method": recipe.method.name,
-            "workers": settings.workers,
-            "syncers": settings.syncers,
+            "workers": asked.workers,
+            "syncers": recipe.method.num_syncers,
             "inner_steps": recipe.method.inner_steps,
             "seed": recipe.seed,
             "world": "cluster",
@@ -364,49 +344,23 @@ class ProgramSession(Session):
         self._cannot_write = False
         self._generation = 0
         self._reported: dict[int, tuple[int, int]] = {}  # by worker: its incarnation and rounds
-        self._ended_s: float | None = None
         self._restarts_exhausted = False
 
-    def _program(self, peer_id: int, coordinator: str) -> Program:
-        if peer_id not in self._workers:
-            return self._syncer(peer_id - len(self._workers), coordinator)
-        folder = self._plan.folder.resolve()
-        environment = WorkerEnvironment(
-            coordinator=coordinator,
-            worker=peer_id,
-            folder=folder,
-            certificates=self._resources.certificates,
+    def settings(self, listen: str) -> CoordinatorSettings:
+        """Return the settings of the run's coordinator."""
+        plan = self._plan
+        store = plan.folder / STORE_FILE
+        settings = coordinator_of(
+            self.work.recipe, self._configuration, store=store, listen=listen, run_id=plan.run_id
         )
-        log = worker_folder(folder, peer_id) / "log.txt"
-        devices = self._resources.devices(peer_id)
-        asked = self._plan.asked
-        return SiteProgram(
-            asked.words,
-            asked.directory,
-            environment,
-            log,
-            devices,
-            is_awaited=True,
-            attaches=asked.attach,
-        )
+        return settings.model_copy(update={"step_offsets": plan.step_offsets})
 
-    def _syncer(self, index: int, coordinator: str) -> Program:
-        asked = self._plan.asked
-        folder = self._plan.folder.resolve()
-        arguments = ["--method", asked.method, "--workers", str(asked.workers)]
-        if asked.rounds:
-            arguments += ["--rounds", str(asked.rounds)]
-        arguments += ["--join", coordinator]
-        arguments += ["--index", str(index), "--out", str(folder)]
-        for change in asked.changes:
-            if not change.strip().startswith("cluster."):  # those are the launcher's
-                arguments += ["--set", change]
-        if self._resources.certificates is not None:
-            arguments += ["--certs", str(self._resources.certificates)]
-        log = syncer_folder(folder, index) / "log.txt"
-        return RecipeProgram("syncer", tuple(arguments), log, self._resources.syncer_threads)
+    async def before_workers(self, stop: asyncio.Event) -> None:
+        """Log the method's settings."""
+        notify("default_method", f"method: {self._plan.asked.method}", severity="detail")
 
-    def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def _write(self, kind: str, fields: Mapping[str, Any]) -> None:
+        self._restarts_exhausted |= kind == "given_up"
         self._generation = max(self._generation, fields.get("generation", 0))
         carried = {"clock_s": time.time(), "generation": self._generation}
         settings = self._coordinator.settings
@@ -427,65 +381,7 @@ class ProgramSession(Session):
                     f"cannot write {METRICS}: {error}; the run continues without it",
                 )
 
-    def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
-        if kind == "given_up":
-            self._restarts_exhausted = True
-        if kind in ("died", "given_up"):  # its last lines say why
-            self._lines.show_due(wait_s=0)
-        if kind != "says":
-            super()._on_worker_event(worker, kind, fields)
-        elif not self._repeats_advice(fields["line"]):
-            leads = worker == self._lead()
-            self._lines.add(
-                worker, fields["line"], leads=leads, is_traceback=fields["is_traceback"]
-            )
-
-    def _lead(self) -> int | None:
-        """Return the first worker whose program has not failed."""
-        records = self._supervisor.workers
-        well = (w for w in self._workers if records[w].state not in ("pausing", "given up"))
-        return next(well, None)
-
-    async def _supervise(self) -> None:
-        notify("default_method", f"method: {self._plan.asked.method}", severity="detail")
-        try:
-            await super()._supervise()
-        finally:
-            self._lines.show_due(wait_s=0)
-        self._read_status()
-
-    def _show(self) -> None:
-        super()._show()
-        self._lines.show_due()
-        self._read_status()
-        self._end_idle_syncers()
-
-    def _end_idle_syncers(self) -> None:
-        """End the syncers if all programs have ended before the run: they would wait for ever."""
-        states = {self._supervisor.workers[worker].state for worker in self._workers}
-        if states <= {"finished", "given up"} and not self._coordinator.ended.is_set():
-            self._supervisor.stop_restarting()
-            self._supervisor.end(self._supervisor.alive)
-
-    def _let_end(self) -> None:
-        """End the programs that joined too late, and wait for the others."""
-        records = self._coordinator.membership.seats
-        writing = {s.worker for s in records if s.phase == "running"}  # they write their results
-        late = set(self._workers) - self._finished - writing
-        if self._ended_s is None:
-            self._ended_s = time.monotonic()
-            self._supervisor.end(late)
-        elif time.monotonic() - self._ended_s > PATIENCE_S:
-            self._ended_s = math.inf
-            self._supervisor.end(late, at_once=True)
-            if names := ", ".join(str(w) for w in self._supervisor.alive if w in self._finished):
-                notify(
-                    "waits_for_program",
-                    f"the run is over; waiting for the program of worker {names} to end",
-                    severity="info",
-                )
-
-    def _read_status(self) -> None:
+    def look(self) -> None:
         """Turn the coordinator's status into events, as a program's journal may be elsewhere."""
         for row in _workers(self._coordinator.status()):
             position = row.incarnation, row.rounds_completed
@@ -493,20 +389,18 @@ class ProgramSession(Session):
                 self._reported[row.worker] = position
                 known = {"worker", "loss", "utilization", "goodput", "bytes_sent"}
                 fields = row.model_dump(include=known) | {"round": row.rounds_completed}
-                self._record("reported", fields)
+                self._write("reported", fields)
                 self._on_boundary(row.worker, fields)
             if row.phase != "finished":
-                self._finished.discard(row.worker)
-            elif row.worker not in self._finished:
-                self._finished.add(row.worker)
-                self._record("end", {"worker": row.worker, "round": row.rounds_completed})
+                self.finished.discard(row.worker)
+            elif row.worker not in self.finished:
+                self.finished.add(row.worker)
+                self._write("end", {"worker": row.worker, "round": row.rounds_completed})
 
-    def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
-        """Record nothing, as the programs' journals have the rounds."""
-
-    async def _finish(self) -> dict[str, Any]:
+    async def finish(self) -> dict[str, Any]:
+        """Return an earlier end's failure if it stands. Raises `RunFailed` if none has finished."""
         status = self._coordinator.status()
-        if not self._finished:
+        if not self.finished:
             why = f"they did {self._fold.rounds_reported} of {status.num_rounds} rounds"
             if self._restarts_exhausted:
                 why = "see above for why, and worker-*/log.txt"
@@ -515,15 +409,16 @@ class ProgramSession(Session):
             elif not _workers(status):
                 why = "none has joined it: do they call `gossamer.join`, and without an address?"
             reason = f"the programs have ended before the run: {why}"
-            self._record("failed", dict(Failed(reason=reason)))
+            self._write("failed", dict(Failed(reason=reason)))
             raise RunFailed(reason)
-        finished = [row for row in _workers(status) if row.worker in self._finished]
+        finished = [row for row in _workers(status) if row.worker in self.finished]
         rounds = max(row.rounds_completed for row in finished)
         if not status.failure and rounds == self._plan.earlier.get("rounds"):
             return {"failure": self._plan.earlier.get("failure")}
         return {}
 
-    def _write_results(self, summary: dict[str, Any]) -> RunResults:
+    def write_results(self, summary: dict[str, Any]) -> RunResults:
+        """Write the results, with the newest model in the workers' folders."""
         folder = self._plan.folder
         if missing := ", ".join(map(str, summary["missing"])):
             notify(

@@ -1,4 +1,4 @@
-"""The programs that are started for a run's workers and syncers."""
+"""The command line and the environment of one process that a supervisor starts."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import os
 import sys
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 from gossamer.cluster.environment import REAPER, SITE_MARK, WorkerEnvironment
 from gossamer.cluster.net.addresses import join_address
-from gossamer.cluster.outcome import OUTCOME_VARIABLE
+from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE, of_command
 from gossamer.core.process.signals import GRACE_VARIABLE, UNLIMITED
+from gossamer.launch import attached
 from gossamer.launch.rank_launchers import with_free_port
 from gossamer.notices import (
     CONSOLE_VARIABLE,
@@ -25,9 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from gossamer.runtime.membership.protocol import ProgramFingerprint
-    from gossamer.runtime.message_base import Role
 
-
+ATTACHED = Path(attached.__file__).parent
 NOT_ATTACHED = (
     "--attach needs a program that calls `train()` of a Hugging Face Trainer and lets it finish, "
     "in a Python that gets PYTHONPATH (no -I or -E); other programs call `gm.join` themselves"
@@ -37,40 +37,10 @@ _RENDEZVOUS = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
 
 
 @dataclass(frozen=True)
-class RecipeProgram:
-    """`gossamer worker` or `gossamer syncer`, which ends when the process that starts it does.
+class Program:
+    """A process to start: one of Gossamer's commands, or a user's program such as a torchrun job.
 
-    Args:
-        arguments: the arguments of the command, after the role.
-        log: the file for its stderr; its stdout carries events.
-        threads: number of PyTorch's threads.
-        is_awaited: after SIGTERM, for as long as it takes to save its round.
-    """
-
-    is_own: ClassVar[bool] = False
-
-    role: Role
-    arguments: tuple[str, ...]
-    log: Path
-    threads: int = 1
-    devices: str | None = None
-    is_awaited: bool = False
-
-    def command(self, host: str | None) -> list[str]:
-        """Return the command line on this machine, where it listens at `host`, if that is given."""
-        listen = [] if host is None else ["--listen", join_address(host, 0)]
-        words = [sys.executable, "-m", "gossamer", self.role, *self.arguments, *listen]
-        return [*words, "--tied"]
-
-    def variables(self, host: str | None) -> dict[str, str]:
-        """Return the variables to add to this machine's environment."""
-        settings = {"OMP_NUM_THREADS": str(self.threads), DETAILS_VARIABLE: ""}  # stderr is its log
-        return {**settings, **_visible(self.devices), **_grace(self)}
-
-
-@dataclass(frozen=True)
-class SiteProgram:
-    """A program of the user's own that takes part by `gossamer.join`, such as a torchrun job.
+    It is sent to the machine that runs it.
 
     Args:
         words: its command line.
@@ -78,59 +48,71 @@ class SiteProgram:
         environment: what `gossamer.join` finds in its environment.
         log: the file for its stdout and stderr.
         outcome: the file in which it says how it has ended; see `cluster.outcome`.
-        is_awaited: see `RecipeProgram`.
+        name: such as "worker 0".
+        devices, threads: its CUDA_VISIBLE_DEVICES and PyTorch's threads; None: unchanged.
+        is_local: a local launch starts it, on one node, and waits for it to save after SIGTERM.
+        is_tied: a `gossamer worker` or `syncer` whose stdout carries its events, and which needs no
+            reaper to end with its supervisor.
         attaches: its Hugging Face Trainer joins without an edit.
         is_quiet: its routine notices go only to `log`; by default as in the launching process.
         routine_codes: further notices that then count as routine.
         fingerprint: returns that of `words` and `directory`, as of now.
     """
 
-    is_own: ClassVar[bool] = True  # the user's program: its output is text, not events
-
     words: tuple[str, ...]
     directory: Path
     environment: WorkerEnvironment
     log: Path
+    outcome: Path
+    name: str = ""
     devices: str | None = None
-    outcome: Path | None = None
-    is_awaited: bool = False
+    threads: int | None = None
+    is_local: bool = False
+    is_tied: bool = False
     attaches: bool = False
     is_quiet: bool = field(default_factory=hides_details)
     routine_codes: tuple[str, ...] = ()
     fingerprint: Callable[[Sequence[str], Path], ProgramFingerprint] = of_command
 
-    def command(self, host: str | None) -> list[str]:
-        words = with_free_port(self.words, is_one_node=self.outcome is None)  # as under `launch`
+    def at(self, host: str) -> Program:
+        """Return the program as it runs on a node that the others reach at `host`."""
+        if self.is_tied:  # the last --listen counts
+            return replace(self, words=(*self.words, f"--listen={join_address(host, 0)}"))
+        return replace(self, environment=replace(self.environment, host=host))
+
+    def command(self) -> list[str]:
+        """Return the command line on this machine."""
+        if self.is_tied:
+            return [sys.executable, *self.words[1:], "--tied"]
+        words = with_free_port(self.words, is_one_node=self.is_local)
         return [sys.executable, "-m", REAPER, str(self.directory), *words]
 
-    def variables(self, host: str | None) -> dict[str, str]:
-        placed = self.environment if host is None else replace(self.environment, host=host)
-        tools = str(Path(sys.executable).parent)  # with Gossamer's own `python` and `torchrun`
-        search = os.pathsep.join([tools, *filter(None, [os.environ.get("PATH")])])
-        settings = placed.variables() | _visible(self.devices) | _grace(self) | {SITE_MARK: "1"}
-        settings |= {} if self.outcome is None else {OUTCOME_VARIABLE: str(self.outcome)}
-        settings[CONSOLE_VARIABLE] = "1"
-        settings[DETAILS_VARIABLE] = str(self.log) if self.is_quiet else ""
+    def variables(self) -> dict[str, str]:
+        """Return the variables to add to this machine's environment."""
+        settings = {OUTCOME_VARIABLE: str(self.outcome)}
+        if self.devices is not None:
+            settings["CUDA_VISIBLE_DEVICES"] = self.devices
+        if self.threads is not None:
+            settings["OMP_NUM_THREADS"] = str(self.threads)
+        if self.is_local:
+            settings[LAUNCHED_VARIABLE] = "1"
+            settings[GRACE_VARIABLE] = os.environ.get(GRACE_VARIABLE, UNLIMITED)
         if self.is_quiet and self.routine_codes:
             inherited = os.environ.get(DETAIL_CODES_VARIABLE, "").split()
             settings[DETAIL_CODES_VARIABLE] = " ".join([*inherited, *self.routine_codes])
+        if self.is_tied:
+            return settings | {DETAILS_VARIABLE: ""}  # its stderr is its log
+        return settings | self._behind_reaper()
+
+    def _behind_reaper(self) -> dict[str, str]:
+        tools = str(Path(sys.executable).parent)  # with Gossamer's own `python` and `torchrun`
+        search = os.pathsep.join([tools, *filter(None, [os.environ.get("PATH")])])
+        settings = self.environment.variables() | {SITE_MARK: "1", CONSOLE_VARIABLE: "1"}
+        settings[DETAILS_VARIABLE] = str(self.log) if self.is_quiet else ""
         if self.environment.worker is not None:
             program = self.fingerprint(self.words, self.directory)
             settings[PROGRAM_VARIABLE] = program.model_dump_json()
         if self.attaches:
-            folders = [str(Path(__file__).with_name("attached")), os.environ.get("PYTHONPATH")]
+            folders = [str(ATTACHED), os.environ.get("PYTHONPATH")]
             settings["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
         return {"PATH": search, "PYTHONUNBUFFERED": "1", _RENDEZVOUS: "1", **settings}
-
-
-Program = RecipeProgram | SiteProgram
-"""One process to start. It is sent to the host that runs it."""
-
-
-def _grace(program: Program) -> dict[str, str]:
-    is_unlimited = program.is_awaited and GRACE_VARIABLE not in os.environ
-    return {GRACE_VARIABLE: UNLIMITED} if is_unlimited else {}
-
-
-def _visible(devices: str | None) -> dict[str, str]:
-    return {} if devices is None else {"CUDA_VISIBLE_DEVICES": devices}

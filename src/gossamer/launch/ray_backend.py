@@ -10,7 +10,7 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -22,7 +22,7 @@ from gossamer.errors import ConfigError
 from gossamer.events import Started
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
-from gossamer.launch.supervisor import Child, EventSink, Programs, StartedProcess, refusal_of
+from gossamer.launch.supervisor import Child, Emit, StartedProcess, refusal_of
 from gossamer.notices import NoticeRecord
 
 PLACED_S = 10.0  # within which Ray places a process where there is room
@@ -49,7 +49,7 @@ class Host:
     async def start(self) -> str:
         """Start the process, and return where it runs."""
         node = import_ray().util.get_node_ip_address()
-        self._child = await Child.start(self._program, self._on_event, self._address or node)
+        self._child = await Child.start(self._program.at(self._address or node), self._on_event)
         self._ending = asyncio.create_task(self._child.wait())
         self._ending.add_done_callback(lambda _: self._news.set())
         return f"{self._child.host} on {node}"
@@ -135,41 +135,40 @@ class RayStarter:
 
     Args:
         ray: the module, connected to the cluster.
-        programs: returns the program of a peer id.
-        needs: what Ray reserves for each peer id, such as {"CPU": 1}.
+        needs: what Ray reserves for each process by name, such as {"CPU": 1}.
         address: where the processes listen; None: at their nodes' addresses.
     """
 
     def __init__(
         self,
         ray: Any,
-        programs: Programs,
         *,
-        needs: Sequence[Mapping[str, int]],
+        needs: Mapping[str, Mapping[str, int]],
         address: str | None = None,
     ) -> None:
         self._ray = ray
-        self._programs = programs
+        self._names = list(needs)
         self._address = address
-        self._needs = [dict(each) for each in needs]
+        self._needs = [dict(each) for each in needs.values()]
         self._group = ray.util.placement_group(self._needs, strategy="SPREAD")
 
-    async def start(self, worker: int, emit: EventSink) -> StartedProcess:
-        """Start the process of a peer id in a new actor."""
+    async def start(self, program: Program, emit: Emit) -> StartedProcess:
+        """Start a program in a new actor."""
+        index = self._names.index(program.name)
         host = self._ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(
-            self._group, placement_group_bundle_index=worker
+            self._group, placement_group_bundle_index=index
         )
         kind = self._ray.remote(
-            num_cpus=self._needs[worker]["CPU"],
-            num_gpus=self._needs[worker].get("GPU", 0),
+            num_cpus=self._needs[index]["CPU"],
+            num_gpus=self._needs[index].get("GPU", 0),
             scheduling_strategy=host,
         )(Host)
-        actor = kind.remote(self._programs(worker), self._address, os.getenv(LOG_VARIABLE, ""))
+        actor = kind.remote(program, self._address, os.getenv(LOG_VARIABLE, ""))
         return _RayProcess(
             self._ray,
             actor,
-            partial(emit, worker),
-            partial(self._no_room_message, self._needs[worker]),
+            emit,
+            partial(self._no_room_message, self._needs[index]),
         )
 
     def _no_room_message(self, needs: Mapping[str, int]) -> str:

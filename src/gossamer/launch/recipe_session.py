@@ -15,6 +15,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.model.averaging import Vectors, has_own_rule, read_average, read_vectors
 from gossamer.cluster.model.selection import Selection, read_label, select_models
 from gossamer.cluster.model.writing import save_model
+from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.core.files.checkpoint_folders import complete
 from gossamer.core.files.run_files import (
@@ -29,13 +30,16 @@ from gossamer.core.files.run_files import (
 from gossamer.core.units import format_bytes
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
-from gossamer.launch.programs import Program, RecipeProgram
-from gossamer.launch.resources import Resources
+from gossamer.events import Start
+from gossamer.launch.local_launch import launch_here
+from gossamer.launch.local_record import LaunchRecord
+from gossamer.launch.local_sites import Work
+from gossamer.launch.resources import Needs, On, resources_of
+from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.results import RunResults, write_results
-from gossamer.launch.session import Session
+from gossamer.launch.site_programs import SiteOptions
 from gossamer.notices import notify
 from gossamer.recipe.loading import Recipe
-from gossamer.report.cluster_view import ClusterView
 from gossamer.report.progress import evaluation_lines
 from gossamer.report.run_folder import RunFolder, check_folder_version
 from gossamer.runtime.measure.replicas import (
@@ -46,16 +50,13 @@ from gossamer.runtime.measure.replicas import (
 )
 from gossamer.runtime.membership.lineage import restrict, series_of
 from gossamer.runtime.memory import free_bytes
-from gossamer.runtime.message_base import Role
 from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
 
-STORE = "coordinator.sqlite"  # the coordinator's, in the run's folder
-
 
 @dataclass(frozen=True)
-class LaunchPlan:
+class RecipePlan:
     """A run to launch.
 
     Args:
@@ -73,75 +74,81 @@ class LaunchPlan:
     stored: dict[str, Any] | None = None
 
 
-class RecipeSession(Session):
-    """A session whose workers train with a recipe, and whose models the launcher evaluates."""
+def run_recipe(
+    plan: RecipePlan, on: On, gpus: int | None, metrics: str | None, *, verbose: bool
+) -> RunResults:
+    """Run, and write the results. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
+    recipe = plan.recipe
+    folder = plan.folder
+    threads = recipe.run.threads or 1
+    workers = recipe.train.workers
+    torch.set_num_threads(threads)
+    start = Start(method=recipe.method.name, workers=workers, seed=recipe.seed, world="cluster")
+    folder.record("start", dict(start))
+    syncers = recipe.method.num_syncers
+    needs = Needs(workers, syncers, cpus=threads, gpus=gpus, device=recipe.train.device)
+    try:
+        resources = resources_of(on, needs, recipe.cluster, folder.path)
+        return launch_here(RecipeRecord(plan), resources, metrics, verbose=verbose)
+    except ConfigError:
+        if plan.run_id is None and not any(folder.path.glob(WORKER_GLOB)):
+            for file in folder.path.glob(f"{STORE_FILE}*"):
+                file.unlink()  # or the same --out would be refused the next time
+            folder.discard()
+        raise
+    finally:
+        folder.close()
 
-    def __init__(self, plan: LaunchPlan, resources: Resources, view: ClusterView) -> None:
+
+class RecipeRecord(LaunchRecord):
+    """The record of a recipe's run, whose models the launcher evaluates."""
+
+    def __init__(self, plan: RecipePlan) -> None:
         self._plan = plan
         recipe = plan.recipe
-        settings = coordinator_of(
-            recipe,
-            plan.job.configuration,
-            store=plan.folder.path / STORE,
-            listen=resources.listen,
-            run_id=plan.run_id,
-        ).model_copy(update={"track": ()})  # the folder feeds them, with the launcher's evaluations
-        settings = settings.model_copy(update={"evaluated_every": recipe.measure.every})
-        super().__init__(
-            settings, resources, view, restarts=recipe.cluster.restarts, earlier=plan.earlier
-        )
-        self._former_state = plan.stored
+        options = SiteOptions(recipe=plan.folder.path.resolve() / "config.toml")
+        super().__init__(Work(plan.folder.path, recipe, options), plan.earlier, plan.stored)
+        self.saves_at_stop = plan.job.checkpoint_every not in (None, 1)
         self._num_rounds = recipe.train.rounds
         self._measurer = Measurer(plan)
         self._measuring: list[asyncio.Task[None]] = []
         self._averaged: dict[str, torch.Tensor] = {}  # the final model
-        plan.folder.track(recipe)
-        self._saves_at_stop = plan.job.checkpoint_every not in (None, 1)
-        if self._saves_at_stop:
-            self.stopping = "stopping when all rounds so far are saved (Ctrl-C again stops at once)"
 
-    async def _supervise(self) -> None:
-        if is_measured_first(self._plan.job.task) and not self._plan.folder.events("measure"):
+    def settings(self, listen: str) -> CoordinatorSettings:
+        """Return the settings of the run's coordinator."""
+        plan = self._plan
+        store = plan.folder.path / STORE_FILE
+        settings = coordinator_of(
+            plan.recipe, plan.job.configuration, store=store, listen=listen, run_id=plan.run_id
+        )
+        # The folder feeds the trackers, with the launcher's evaluations.
+        own = {"track": (), "evaluated_every": plan.recipe.measure.every}
+        return settings.model_copy(update=own)
+
+    async def before_workers(self, stop: asyncio.Event) -> None:
+        """Begin to evaluate the initial model, and wait while that needs the workers' device."""
+        self._stop = stop
+        plan = self._plan
+        plan.folder.track(plan.recipe)
+        if is_measured_first(plan.job.task) and not plan.folder.events("measure"):
             device_is_free = asyncio.Event()
             self._measuring.append(asyncio.create_task(self._measure_start(device_is_free)))
-            waits = [asyncio.create_task(event.wait()) for event in (device_is_free, self._stop)]
+            waits = [asyncio.create_task(event.wait()) for event in (device_is_free, stop)]
             await asyncio.wait(waits, return_when="FIRST_COMPLETED")
             for wait in waits:
                 wait.cancel()
-            if self._stop.is_set():
-                return
-        await super()._supervise()
 
     async def _measure_start(self, device_is_free: asyncio.Event) -> None:
         """Evaluate the model that all workers start from."""
         fields = await self._measurer.of_start(device_is_free.set)
         self._record_measurement({"round": 0, "time_s": 0.0, **fields})
 
-    def _program(self, peer_id: int, coordinator: str) -> Program:
-        folder = self._plan.folder.path.resolve()
-        num_workers = len(self._workers)
-        role: Role = "worker" if peer_id < num_workers else "syncer"
-        index = peer_id if role == "worker" else peer_id - num_workers
-        own = worker_folder(folder, index) if role == "worker" else syncer_folder(folder, index)
-        arguments = [str(folder / "config.toml"), "--join", coordinator, "--index", str(index)]
-        if self._resources.certificates is not None:
-            arguments += ["--certs", str(self._resources.certificates)]
-        threads = self._plan.recipe.run.threads or 1
-        return RecipeProgram(
-            role,
-            (*arguments, "--out", str(folder)),
-            own / "log.txt",
-            threads=threads if role == "worker" else max(threads, self._resources.syncer_threads),
-            devices=self._resources.devices(peer_id) if role == "worker" else None,
-            is_awaited=True,
-        )
-
-    def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def _write(self, kind: str, fields: Mapping[str, Any]) -> None:
         self._plan.folder.record(kind, {"time_s": self._clock.time_s(), **fields})
 
     def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
         for event in events:
-            self._record("round", event)
+            self._write("round", event)
             due = self._plan.recipe.measure.due(event["round"], self._num_rounds)
             if due and event["round"] < self._num_rounds and not self._stop.is_set():
                 work = self._measure(event, taking_part)
@@ -154,12 +161,12 @@ class RecipeSession(Session):
         try:
             fields = await self._measurer.of_round(event["round"], workers, weights)
         except CheckpointError as error:
-            self._record("not_measured", {**about, "reason": str(error)})
+            self._write("not_measured", {**about, "reason": str(error)})
             return
         self._record_measurement({**about, **fields})
 
     def _record_measurement(self, event: Mapping[str, Any]) -> None:
-        self._record("measure", event)
+        self._write("measure", event)
         try:
             self._coordinator.note_measurement(event)
         except CheckpointError as error:  # which must not cost the run its model
@@ -168,16 +175,17 @@ class RecipeSession(Session):
                 f"the history lacks the evaluation of round {event['round']}: {error}",
             )
         for line in evaluation_lines(event):
-            self._view.say(line)
+            self._say(line)
 
-    def _record_stop(self) -> None:
+    def on_stop(self) -> None:
+        """Drop the pending evaluations, and record the stop."""
         self._measurer.close()
-        super()._record_stop()
+        super().on_stop()
 
     def _final_models(self) -> Selection:
         """Return the results that make up the run's model. Raises `RunFailed` without them."""
         folder = self._plan.folder.path
-        paths = [worker_folder(folder, worker) / FINAL for worker in sorted(self._finished)]
+        paths = [worker_folder(folder, worker) / FINAL for worker in sorted(self.finished)]
         if missing := [path for path in paths if not path.is_file()]:
             raise RunFailed(
                 f"the workers have finished, but {missing[0]} is missing: on several machines "
@@ -190,12 +198,12 @@ class RecipeSession(Session):
             notify("worker_left_out", f"in the final model, {line}")
         return selection
 
-    async def _finish(self) -> dict[str, Any]:
+    async def finish(self) -> dict[str, Any]:
         """Evaluate the workers' final models, write their vectors, and return their figures."""
         plan = self._plan
         self._measurer.workers_have_ended = True
         await asyncio.gather(*self._measuring)
-        if not self._finished:
+        if not self.finished:
             raise RunFailed("no worker has finished; each one's log.txt says why")
         models = self._final_models()
         paths = list(models.paths.values())
@@ -227,13 +235,14 @@ class RecipeSession(Session):
             "parameters_sha256": sha256_of(rows),
         }
 
-    def _write_results(self, summary: dict[str, Any]) -> RunResults:
+    def write_results(self, summary: dict[str, Any]) -> RunResults:
+        """Write the results, with the model that `finish` has averaged."""
         engine = self._measurer.engine
 
         def export(out: Path) -> None:
             save_model(out, engine.model, self._averaged, engine.task)
 
-        self._record("end", {"summary": summary})
+        self._write("end", {"summary": summary})
         return write_results(self._plan.folder.path, summary, export, needs_model=True)
 
 
@@ -245,7 +254,7 @@ class Measurer:
     have ended it frees the device after each evaluation, as one that starts would need the memory.
     """
 
-    def __init__(self, plan: LaunchPlan) -> None:
+    def __init__(self, plan: RecipePlan) -> None:
         self._plan = plan
         self._folder = plan.folder.path
         self._job = plan.job
@@ -390,7 +399,7 @@ def first_round(
         rounds_to_resume_from,
     )
 
-    check_store_version(folder / STORE)  # `clear` changes it
+    check_store_version(folder / STORE_FILE)  # `clear` changes it
     for own in (*folder.glob(WORKER_GLOB), *folder.glob(SYNCER_GLOB)):
         check_folder_version(own)
     indices = range(workers if syncers else max(workers, len(list(folder.glob(WORKER_GLOB)))))
@@ -443,7 +452,7 @@ def clear(folder: Path) -> None:
     """Remove the coordinator's state and the results of finished workers from a stopped run."""
     from gossamer.cluster.coordinator.store import forget_state
 
-    forget_state(folder / STORE)
+    forget_state(folder / STORE_FILE)
     for pattern in (
         f"{WORKER_GLOB}/{FINAL}",
         f"{WORKER_GLOB}/{SUMMARY}",

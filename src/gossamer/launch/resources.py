@@ -5,18 +5,17 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from gossamer.cluster.net.addresses import is_loopback, join_address, split_address
+from gossamer.cluster.net.addresses import is_loopback, join_address, reachable, split_address
 from gossamer.cluster.net.certs import is_private, issue
 from gossamer.cluster.net.local_users import can_tell_users
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.core.process.cgroups import usable_cores
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host.gpus import VISIBLE, names_in, share_of
-from gossamer.launch.supervisor import Programs, Starter, start_here
+from gossamer.launch.supervisor import Child, Place
 from gossamer.notices import notify
 
 On = Literal["local", "ray"]
@@ -43,10 +42,12 @@ class Needs:
     device: str = "cpu"
     ranks: int | None = 1
 
-    def of(self, peer_id: int) -> Mapping[str, int]:
-        """Return what Ray reserves for a peer id."""
-        gpus = self.gpus if peer_id < self.workers else None
-        return {"CPU": self.cpus, **({"GPU": gpus} if gpus else {})}
+    def by_name(self) -> dict[str, Mapping[str, int]]:
+        """Return what Ray reserves for each process."""
+        cpus = {"CPU": self.cpus}
+        gpus = {"GPU": self.gpus} if self.gpus else {}
+        workers = {f"worker {index}": cpus | gpus for index in range(self.workers)}
+        return {**workers, **{f"syncer {index}": cpus for index in range(self.syncers)}}
 
 
 @dataclass(frozen=True)
@@ -56,14 +57,14 @@ class Resources:
     Args:
         listen: where the coordinator listens, HOST:PORT.
         certificates: folder with the certificates; None: plain text, on loopback only.
-        starter: returns a `Starter`, given the run's programs and the coordinator's address.
+        start: starts a worker or a syncer on one of the machines.
         devices: returns a worker's CUDA_VISIBLE_DEVICES; None: unchanged.
         syncer_threads: a syncer's share of its machine's cores.
     """
 
     listen: str
     certificates: Path | None
-    starter: Callable[[Programs, str], Starter]
+    start: Place
     devices: Devices
     syncer_threads: int = 1
 
@@ -80,7 +81,7 @@ def resources_of(
             yield Resources(
                 cluster.coordinator,
                 certificates,
-                lambda programs, _: partial(start_here, programs),
+                Child.start,
                 devices,
                 max(1, usable_cores() // (needs.workers + needs.syncers)),
             )
@@ -100,18 +101,11 @@ def resources_of(
                     f"leave it out, or name an address of this machine such as {own}:7700"
                 )
             listen = join_address(own, 0)
-
-        def starter(programs: Programs, coordinator: str) -> Starter:
-            return RayStarter(
-                ray,
-                programs,
-                needs=[needs.of(peer_id) for peer_id in range(needs.workers + needs.syncers)],
-                address="127.0.0.1" if is_loopback(split_address(coordinator)[0]) else None,
-            ).start
-
+        address = "127.0.0.1" if is_loopback(split_address(reachable(listen))[0]) else None
+        starter = RayStarter(ray, needs=needs.by_name(), address=address)
         needs_own = not is_private(split_address(listen)[0])
         with _certificates(cluster, folder, needs, needs_own=needs_own) as certificates:
-            yield Resources(listen, certificates, starter, lambda peer_id: None, needs.cpus)
+            yield Resources(listen, certificates, starter.start, lambda peer_id: None, needs.cpus)
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -16,16 +17,18 @@ from gossamer.cluster.net.addresses import (
     reachable,
     split_address,
 )
+from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.link_options import LinkOptions, known_rate
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.program_fingerprint import of_command
+from gossamer.core.files.atomic import write_atomically
 from gossamer.core.fingerprint import fingerprint
 from gossamer.core.redaction import COPIED_TO, below
 from gossamer.core.units import parse_rate, write_rate
 from gossamer.errors import ConfigError
-from gossamer.launch.later_runs import run_folder, run_name, stamp_in
-from gossamer.launch.programs import SiteProgram
+from gossamer.launch.later_runs import RUN_NAME, run_folder, run_name, stamp_in
+from gossamer.launch.programs import Program
 from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
 from gossamer.runtime.membership.protocol import PreparedRun, ProgramFingerprint
 
@@ -92,6 +95,7 @@ class SitePrograms:
     def __init__(self, path: Path, file: SiteFile, options: SiteOptions, stamp: str = "") -> None:
         _check_work(path, file, options)
         _check_network(path, file, options)
+        self.path = path
         self.file = file
         self.options = options
         self.coordinator = options.coordinator or file.coordinator
@@ -122,8 +126,9 @@ class SitePrograms:
         if options.node_rank:
             self.own_folder /= f"node-{options.node_rank}"
         self.certificates = self.own_folder / "certs"
+        self._certificates_given: Path | None = self.certificates  # to its processes
 
-    def by_name(self) -> dict[str, SiteProgram]:
+    def by_name(self) -> dict[str, Program]:
         """Return the worker or the coordinator, and after it the syncers."""
         worker = self.file.worker
         name = "coordinator" if worker is None else f"worker {worker}"
@@ -133,6 +138,15 @@ class SitePrograms:
         if self.options.only_syncer:
             del programs[name]
         return programs
+
+    def credentials(self) -> Credentials | None:
+        """Return those with which this site's supervisor asks the coordinator."""
+        return self.file.credentials()
+
+    def mark_folder(self) -> None:
+        """Mark the folder as this run's, once the coordinator has accepted the site."""
+        with suppress(OSError):  # a full disk, on which the mark of an earlier start stays
+            write_atomically(self.folder / RUN_NAME, f"{self.file.run}\n")
 
     def fingerprint(self, words: Sequence[str], directory: Path) -> ProgramFingerprint:
         """Return the fingerprint of a site's command, with what its user allows."""
@@ -152,7 +166,7 @@ class SitePrograms:
             return given
         return write_rate(parse_rate(given) / 2)
 
-    def _coordinator(self, name: str) -> SiteProgram:
+    def _coordinator(self, name: str) -> Program:
         store = self.folder.absolute() / STORE_FILE
         own = {"listen": self._listen, "store": store, "metrics": self.options.metrics}
         own |= {"bucket": self.bucket, "take-over": self.options.take_over}
@@ -160,7 +174,7 @@ class SitePrograms:
         prepared = prepared_of(self.file).model_copy(update=run)
         return self._command(name, {**own, "prepared": prepared.model_dump_json()})
 
-    def _worker(self, name: str) -> SiteProgram:
+    def _worker(self, name: str) -> Program:
         given = self.options
         link: dict[str, Any] = given.link_options() | {"listen": self._listen, "rate": self._rate}
         if not given.words:
@@ -170,14 +184,14 @@ class SitePrograms:
             coordinator=self.coordinator,
             worker=self.file.worker,
             folder=self._out,
-            certificates=self.certificates,
+            certificates=self._certificates_given,
             run_stamp=self.stamp or None,
             **link,
         )
         program = self._program(name, given.words, environment)
         return replace(program, attaches=given.attach, fingerprint=self.fingerprint)
 
-    def _syncer(self, index: int, position: int) -> SiteProgram:
+    def _syncer(self, index: int, position: int) -> Program:
         first = self.options.syncer_port
         port = 0 if first is None else first + 2 * position
         own = {
@@ -199,7 +213,7 @@ class SitePrograms:
             "rate": self._rate,
         }
 
-    def _command(self, name: str, options: Mapping[str, object]) -> SiteProgram:
+    def _command(self, name: str, options: Mapping[str, object]) -> Program:
         """Return `gossamer coordinator`, `worker` or `syncer` with the run's settings."""
         role = name.partition(" ")[0]
         settings = self.file.settings and self.file.settings.in_effect()
@@ -212,17 +226,15 @@ class SitePrograms:
                 changes = tuple(c for c in settings.changes if "cluster.restarts" not in c)
         elif self.options.recipe is not None:
             words.append(str(self.options.recipe))
-        options = {**options, "certs": self.certificates}
+        options = {**options, "certs": self._certificates_given}
         words += [f"--{key}={value}" for key, value in options.items() if value is not None]
         words += [f"--set={change}" for change in (*changes, *self.options.changes)]
         return self._program(name, words, WorkerEnvironment())
 
-    def _program(
-        self, name: str, words: Sequence[str], environment: WorkerEnvironment
-    ) -> SiteProgram:
+    def _program(self, name: str, words: Sequence[str], environment: WorkerEnvironment) -> Program:
         log = self.own_folder / f"{name.replace(' ', '-')}.log"
         outcome = self._site_folder / f"{log.stem}.outcome"  # rank 0 writes it for all nodes
-        return SiteProgram(tuple(words), Path.cwd(), environment, log, outcome=outcome)
+        return Program(tuple(words), Path.cwd(), environment, log, outcome, name)
 
 
 def prepared_of(file: SiteFile) -> PreparedRun:

@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import signal
-import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -19,22 +18,19 @@ from typing import Any, BinaryIO, Literal, Protocol
 
 from gossamer.cluster.full_device import MARK_NAME, MARK_VARIABLE
 from gossamer.cluster.outcome import (
-    LAUNCHED_VARIABLE,
-    OUTCOME_VARIABLE,
     Outcome,
     clear_outcome,
     read_outcome,
     reported_round,
 )
 from gossamer.core.debug_log import is_debug_line
-from gossamer.errors import ConfigError
 from gossamer.events import Died, Started
-from gossamer.launch.programs import Program, SiteProgram
+from gossamer.launch.programs import Program
 from gossamer.launch.rank_launchers import failed_rank
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.slurm import until_first_failure
 from gossamer.launch.tracebacks import TracebackFilter, final_exception, lasting_exception
-from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
+from gossamer.notices import notify
 
 PAUSES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 30.0)  # before the first, second, ... restart
 HEALTHY_S = 600.0  # a process that has run so long has all restarts again
@@ -48,8 +44,8 @@ DEATH_LINES = {
 _IF_KILLED = " (if nobody killed the process, memory may have run out)"
 _CURSOR_UP = b"\x1b[A"
 
-EventSink = Callable[[int, str, dict[str, Any]], None]  # peer id, kind, fields
-Programs = Callable[[int], Program]  # by peer id: the workers come first, then the syncers
+EventSink = Callable[[int, str, dict[str, Any]], None]  # the process's number, kind, fields
+Emit = Callable[[str, dict[str, Any]], None]  # kind, fields
 
 
 class StartedProcess(Protocol):
@@ -76,7 +72,9 @@ class StartedProcess(Protocol):
 
 
 Starter = Callable[[int, EventSink], Awaitable[StartedProcess]]
-"""Starts the process of a peer id, and sends its events to the sink."""
+"""Starts the process of a number, and sends its events to the sink."""
+Place = Callable[[Program, Emit], Awaitable[StartedProcess]]
+"""Starts a program somewhere, as `Child.start` does on this machine."""
 
 
 @dataclass
@@ -94,10 +92,10 @@ class Supervisor:
 
     Args:
         starter: starts a process.
-        workers: peer ids of the processes, syncers included.
+        workers: the numbers of the processes, syncers included.
         restarts: how often in a row a worker that has died is started again.
         emit: called with the workers' events, and with "started", "died" and "given_up".
-        name: returns the name of a peer id, for messages.
+        shown: the tracebacks that were passed on in full, if other supervisors share the console.
         on_end: gets each process that has ended, and its exit code. If it returns True, the
             process is started again at once, which does not count as a restart.
     """
@@ -110,11 +108,10 @@ class Supervisor:
         restarts: int,
         emit: EventSink,
         pauses_s: Sequence[float] = PAUSES_S,
-        name: Callable[[int], str] = "worker {}".format,
+        shown: set[str] | None = None,
         on_end: Callable[[int, StartedProcess, int], Awaitable[bool]] | None = None,
     ) -> None:
         self._on_end = on_end
-        self._name = name
         self._starter = starter
         self._emit = emit
         self.restarts = restarts
@@ -122,13 +119,10 @@ class Supervisor:
         self.workers = {worker: SupervisedWorker() for worker in workers}
         self._processes: dict[int, StartedProcess] = {}
         self._stopping = asyncio.Event()
-        self._shown: set[str] = set()  # tracebacks
+        self._shown = set() if shown is None else shown
 
     async def run(self) -> None:
-        """Wait until each worker has finished or died too often, or `stop` has ended all.
-
-        Raises `ConfigError` if the run refuses a process, as it would do so again.
-        """
+        """Wait until each worker has finished or died too often; if cancelled, kill them all."""
         tasks = [asyncio.create_task(self._run_with_restarts(worker)) for worker in self.workers]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
@@ -168,33 +162,6 @@ class Supervisor:
             else:
                 process.stop()
 
-    async def stop(
-        self,
-        grace_s: float,
-        is_saving: Callable[[], bool] = bool,
-        needed: Callable[[], Iterable[int]] = tuple,
-    ) -> list[int]:
-        """End all processes; kill those that take longer than `grace_s`, and return them.
-
-        The grace begins when `is_saving` no longer returns True. A process is asked to end only
-        when it is no longer among the `needed`.
-        """
-        self._stopping.set()
-        unasked = set(self._processes)
-        loop = asyncio.get_running_loop()
-        due = loop.time() + grace_s
-        while self._processes and loop.time() < due:
-            for peer_id in sorted(unasked.intersection(self._processes).difference(needed())):
-                unasked.remove(peer_id)
-                self._processes[peer_id].stop()
-            await asyncio.sleep(0.02)
-            if is_saving():
-                due = loop.time() + grace_s
-        late = self.alive
-        for process in self._processes.values():
-            process.kill()
-        return late
-
     def _on_event(
         self, output: TracebackFilter, worker: int, kind: str, fields: dict[str, Any]
     ) -> None:
@@ -209,15 +176,10 @@ class Supervisor:
             self._emit(worker, kind, fields)
 
     def _has_ended_for_good(self, worker: int, outcome: Outcome | None, code: int) -> bool:
-        """Note an end that no restart would cure, and return False for any other.
-
-        Raises `ConfigError` if the run has refused the process.
-        """
+        """Note an end that no restart would cure, and return False for any other."""
         record = self.workers[worker]
         match outcome:
-            case Outcome("refused", message):
-                if not record.is_released:
-                    raise ConfigError(f"{self._name(worker)}: {message}")
+            case Outcome("refused"):
                 record.state = "given up"
             case Outcome("full"):
                 record.state = "given up"
@@ -304,11 +266,6 @@ def describe_exit(code: int) -> str:
 # ------------------------------------------------------------------------------- on this machine
 
 
-async def start_here(programs: Programs, worker: int, emit: EventSink) -> StartedProcess:
-    """Start a process on this machine, which ends when this one does; see `Starter`."""
-    return await Child.start(programs(worker), partial(emit, worker))
-
-
 class Child:
     """A child process whose output this process reads. Created by `start`."""
 
@@ -316,15 +273,10 @@ class Child:
         self,
         child: asyncio.subprocess.Process,
         program: Program,
-        emit: Callable[[str, dict[str, Any]], None],
+        emit: Emit,
         offset: int,
-        *,
-        outcome_file: Path | None,
-        cleanup: contextlib.ExitStack,
     ) -> None:
         self.outcome: Outcome | None = None
-        self._outcome_file = outcome_file
-        self._cleanup = cleanup
         self._child = child
         self._program = program
         self._emit = emit
@@ -333,70 +285,51 @@ class Child:
         self.host = f"process {child.pid}"
 
     @classmethod
-    async def start(
-        cls,
-        program: Program,
-        emit: Callable[[str, dict[str, Any]], None],
-        host: str | None = None,
-    ) -> Child:
-        """Start a program.
+    async def start(cls, program: Program, emit: Emit) -> Child:
+        """Start a program, which ends when this process does.
 
         Args:
-            emit: called with its events, with "says" for each line of a user's own program, and
-                with "raised" after an exception.
-            host: where it listens; None: as its settings say.
+            emit: called with the events of a tied program, with "says" for each line of any other,
+                and with "raised" after an exception.
         """
-        variables = program.variables(host)
+        variables = program.variables()
         variables[MARK_VARIABLE] = str(program.log.absolute().with_suffix(f".{MARK_NAME}"))
-        cleanup = contextlib.ExitStack()
-        name = variables.get(OUTCOME_VARIABLE)
-        if name is None:  # only a site of `start` keeps its outcome, for its next start
-            with contextlib.suppress(OSError):  # on a full disk the exit code has to do
-                handle, name = tempfile.mkstemp(prefix="gossamer-", suffix=".outcome")
-                os.close(handle)
-                cleanup.callback(Path(name).unlink, missing_ok=True)
-                cleanup.callback(Path(f"{name}.round").unlink, missing_ok=True)
-                variables[LAUNCHED_VARIABLE] = name
-            if hides_details():
-                variables[DETAIL_CODES_VARIABLE] = "interrupted"
-        outcome_file = Path(name) if name else None
-        if outcome_file:
-            clear_outcome(outcome_file)
+        with contextlib.suppress(OSError):  # on a full disk the exit code has to do
+            program.outcome.parent.mkdir(parents=True, exist_ok=True)
+        clear_outcome(program.outcome)
         with _opened_log(program.log) as file:
             offset = file.tell()
             child = await asyncio.create_subprocess_exec(
-                *program.command(host),
+                *program.command(),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.STDOUT if program.is_own else file,
+                stderr=file if program.is_tied else asyncio.subprocess.STDOUT,
                 start_new_session=True,  # Ctrl-C in the terminal is for the launcher alone
                 env={**os.environ, **variables},
             )
-        return cls(child, program, emit, offset, outcome_file=outcome_file, cleanup=cleanup)
+        return cls(child, program, emit, offset)
 
     async def wait(self) -> int:
         """Forward the events of the process until it ends, and return its exit code."""
         assert self._child.stdout is not None
         began_s = time.monotonic()
-        with self._cleanup:
-            async for line in _lines(self._child.stdout):
-                if self._program.is_own:
-                    self._log_output(line)
-                elif (event := parse_event(line)) is not None:
-                    self._emit(*event)
-            code = await self._child.wait()
-            written = read_outcome(self._outcome_file) if self._outcome_file else None
-            reached = reported_round(self._outcome_file)
-        self.outcome = written or refusal_of(code, self.last_words())
+        program = self._program
+        async for line in _lines(self._child.stdout):
+            if not program.is_tied:
+                self._log_output(line)
+            elif (event := parse_event(line)) is not None:
+                self._emit(*event)
+        code = await self._child.wait()
+        self.outcome = read_outcome(program.outcome) or refusal_of(code, self.last_words())
         # A coordinator or a syncer reports no rounds, so a long life counts as its progress.
         is_young = time.monotonic() < began_s + HEALTHY_S
-        program = self._program
-        reports_rounds = isinstance(program, SiteProgram) and program.environment.coordinator
+        reports_rounds = bool(program.environment.coordinator)
         if code == 1 and not self.outcome and (reports_rounds or is_young):
             output = self._tail.decode(errors="replace")
             rank = failed_rank(until_first_failure(output.strip()))
             _, first_code, first_error = rank or ("", code, self.last_words())
             traceback = lasting_exception(output, first_error, first_code)
+            reached = reported_round(program.outcome)
             self._emit("raised", {"traceback": traceback, "round": reached})
         return code
 
@@ -425,7 +358,7 @@ class Child:
 
     def kill(self) -> None:
         """Kill the process and all its descendants."""
-        if self._program.is_own and self._child.stdin is not None:
+        if not self._program.is_tied and self._child.stdin is not None:
             self._child.stdin.close()  # then its reaper kills it
         else:
             self._signal(signal.SIGKILL)
@@ -437,7 +370,7 @@ class Child:
     def last_words(self) -> str:
         if self._child.returncode == -signal.SIGKILL:
             return ""  # it had no chance to write why it ended, so its last line is unrelated
-        if not self._program.is_own:
+        if self._program.is_tied:
             with contextlib.suppress(OSError), self._program.log.open("rb") as file:
                 file.seek(max(self._offset, file.seek(0, os.SEEK_END) - CHUNK_BYTES))
                 self._tail[:] = file.read()

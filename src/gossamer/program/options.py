@@ -21,7 +21,7 @@ from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.certs import own_credentials
 from gossamer.cluster.net.link_options import LinkOptions, known_rate
 from gossamer.cluster.net.proxy import checked_proxy
-from gossamer.cluster.outcome import is_supervised
+from gossamer.cluster.outcome import is_launched, is_supervised
 from gossamer.core.units import parse_duration
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
@@ -307,7 +307,8 @@ def run_is_over(folder: Path | str | None) -> str:
     """Return the message that tells the user that `folder` already holds a finished run."""
     is_from_launcher = folder and folder == WorkerEnvironment.of(os.environ).folder
     option = "--out" if is_from_launcher else "`folder=`"
-    advice = "the coordinator --new-run" if is_supervised() else f"another {option}"
+    is_started = is_supervised() and not is_launched()
+    advice = "the coordinator --new-run" if is_started else f"another {option}"
     return (
         f"the run is over, and nothing is left to train: its last round is in {str(folder)!r}; "
         f"for a new run give {advice}"

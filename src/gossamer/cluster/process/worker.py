@@ -553,7 +553,7 @@ class WorkerProcess(Process, Worker):
         is_within_round = self._in_method and progress.round_started >= completed
         if not is_within_round or progress.starting or not self._can_pause:
             return
-        # Only the planned last round can be reopened; see `last_round`.
+        # Only the planned last round can be reopened; see `reopening_offer`.
         last = self.member.last_round
         is_usable = completed + 1 < last or last == self.job.training.rounds
         if is_usable and not self._leaves_at(completed + 1) and self._checkpointer.wants_interim():

@@ -1,0 +1,227 @@
+"""When a local launch ends its sites: a real coordinator, and stand-ins for the processes."""
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, Outcome
+from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.launch import local_launch, site_session
+from gossamer.launch.local_launch import LocalLaunch
+from gossamer.launch.program_session import ProgramRecord, new_run
+from gossamer.launch.programs import Program
+from gossamer.launch.resources import Resources
+from gossamer.launch.supervisor import Emit
+from gossamer.report.cluster_view import ClusterView
+from harnesses.coordinators import Worker
+from harnesses.notices import Notices
+from harnesses.polling import until
+
+ROUNDS = 6
+
+
+class Process:
+    """A process that runs until it is killed or the test ends it; see `StartedProcess`."""
+
+    host = "a stand-in"
+    outcome: Outcome | None = None
+
+    def __init__(self) -> None:
+        self.asked_to_stop = asyncio.Event()
+        self.ended = asyncio.Event()
+        self.was_killed = False
+        self.code = 0
+
+    async def wait(self) -> int:
+        await self.ended.wait()
+        return -signal.SIGKILL if self.was_killed else self.code
+
+    def exit(self, code: int, outcome: Outcome | None = None) -> None:
+        self.code, self.outcome = code, outcome
+        self.ended.set()
+
+    def stop(self) -> None:
+        self.asked_to_stop.set()
+
+    def kill(self) -> None:
+        self.was_killed = True
+        self.ended.set()
+
+    def last_words(self) -> str:
+        return ""
+
+
+class Launch:
+    """A launch of programs that has started, and the clients by which they take part."""
+
+    def __init__(self, folder: Path, workers: int, method: str = "diloco") -> None:
+        asked = {"words": ("python",), "method": method, "workers": workers, "rounds": ROUNDS}
+        plan = new_run(asked, ["cluster.restarts=0"], folder / "run")
+        self.programs = [Process() for _ in range(workers)]
+        self.syncer = Process()
+        self.started: dict[str, Program] = {}
+        self.clients: list[Worker] = []
+        self._configuration = plan.asked.resolved()[1]
+        resources = Resources("127.0.0.1:0", None, self._start, lambda _: None)
+        self.launch = LocalLaunch(ProgramRecord(plan), resources, ClusterView(""))
+        self.result = asyncio.create_task(self.launch.run())
+
+    async def _start(self, program: Program, emit: Emit) -> Process:
+        self.started[program.name] = program
+        worker = program.environment.worker
+        return self.syncer if worker is None else self.programs[worker]
+
+    async def join(self, worker: int, **state: Any) -> Worker:
+        await until(lambda: f"worker {worker}" in self.started)
+        client = Worker(self.started[f"worker {worker}"].environment.coordinator)
+        self.clients.append(client)
+        await client.join(worker=worker, configuration=self._configuration, **state)
+        return client
+
+
+@contextlib.asynccontextmanager
+async def launched(
+    folder: Path, workers: int, method: str = "diloco", *, joins: bool = True
+) -> AsyncIterator[Launch]:
+    """Yield a launch once all its workers run, or without `joins` once they are started."""
+    launch = Launch(folder, workers, method)
+    try:
+        await until(lambda: len(launch.started) >= workers + (method != "diloco"))
+        for worker in range(workers if joins else 0):
+            await launch.join(worker)
+        for client in launch.clients:
+            await client.sees(lambda view: len(view.running_workers()) == workers)
+        yield launch
+    finally:
+        launch.result.cancel()
+        await asyncio.wait([launch.result])
+        for client in launch.clients:
+            await client.die()
+
+
+@pytest.fixture(autouse=True)
+def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(site_session, "LOOK_S", 0.01)
+    monkeypatch.setattr(local_launch, "REFRESH_S", 0.01)
+
+
+async def test_a_drained_program_that_is_still_loading_is_ended(tmp_path: Path) -> None:
+    async with launched(tmp_path, 2, joins=False) as launch:
+        first, late = launch.programs
+        client = await launch.join(0)
+        await client.client.drain(1)
+        await late.asked_to_stop.wait()
+        late.exit(-signal.SIGTERM)
+        await client.sees(lambda view: view.running_workers())
+        await client.report(ROUNDS - 1, ROUNDS)
+        await client.client.leave("finished", "did the last round")
+        await until(launch.launch._coordinator.ended.is_set)
+        assert not first.asked_to_stop.is_set()
+        first.exit(0, Outcome("finished"))
+        assert (await launch.result).summary["rounds"] == ROUNDS
+
+
+async def test_a_program_gets_the_environment_of_a_site_over_ssh(tmp_path: Path) -> None:
+    async with launched(tmp_path, 1, "decoupled_diloco", joins=False) as launch:
+        worker, syncer = launch.started["worker 0"], launch.started["syncer 0"]
+    for program in worker, syncer:
+        assert {OUTCOME_VARIABLE, LAUNCHED_VARIABLE} <= set(program.variables())
+    assert worker.log == tmp_path / "run/worker-000/log.txt"
+    assert syncer.log == tmp_path / "run/syncer-000/log.txt"
+    assert not worker.outcome.parent.exists()
+
+
+async def test_a_program_that_never_joins_does_not_leave_the_others_waiting(tmp_path: Path) -> None:
+    async with launched(tmp_path, 2, joins=False) as launch:
+        await launch.join(0)
+        launch.programs[1].exit(0)
+        with pytest.raises(RunFailed, match="worker 1 is not restarted, and the run cannot"):
+            await launch.result
+        assert launch.programs[0].was_killed
+
+
+async def test_a_syncer_that_is_given_up_stops_the_workers(tmp_path: Path) -> None:
+    async with launched(tmp_path, 1, "decoupled_diloco", joins=False) as launch:
+        (program,) = launch.programs
+        launch.syncer.exit(1)
+        await program.asked_to_stop.wait()
+        program.exit(130)
+        with pytest.raises(RunFailed, match=r"syncer 0 has ended .* and is not restarted"):
+            await launch.result
+        assert not program.was_killed
+
+
+async def test_a_process_that_hangs_does_not_keep_a_run_from_ending(
+    tmp_path: Path, notices: Notices
+) -> None:
+    async with launched(tmp_path, 2) as launch:
+        well, hung = launch.programs
+        await launch.clients[1].client.leave("error", "evicted")
+        launch.launch._coordinator.membership.seats[1].cause = "hang"
+        await launch.clients[0].report(ROUNDS - 1, ROUNDS)
+        await launch.clients[0].client.leave("finished", "did the last round")
+        well.exit(0, Outcome("finished"))
+        await launch.result
+    assert hung.was_killed and "worker 1" in notices.texts("process_killed")[0]
+
+
+async def test_a_program_that_fails_after_the_run_fails_the_launch(tmp_path: Path) -> None:
+    async with launched(tmp_path, 1) as launch:
+        await launch.clients[0].report(ROUNDS - 1, ROUNDS)
+        await launch.clients[0].client.leave("finished", "did the last round")
+        launch.programs[0].exit(1, Outcome("finished"))
+        with pytest.raises(RunFailed, match="worker 0 has finished the run, and then failed"):
+            await launch.result
+    assert (tmp_path / "run/summary.json").is_file()
+
+
+async def test_a_refused_program_does_not_end_those_that_train(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with launched(tmp_path, 2) as launch:
+        other, refused = launch.programs
+        await launch.clients[1].report(0, 0, steps_here=1)
+        refused.outcome = Outcome("refused", "another model")
+        refused.ended.set()
+        await until(lambda: "another model" in caplog.text or launch.result.done())
+        await launch.clients[0].report(1, 1)
+        assert not other.was_killed and not launch.result.done()
+
+
+async def test_a_program_that_is_refused_before_its_first_step_stops_the_launch(
+    tmp_path: Path,
+) -> None:
+    async with launched(tmp_path, 2) as launch:
+        other, refused = launch.programs
+        await launch.clients[0].report(1, 1, steps_here=5)
+        refused.outcome = Outcome("refused", "another model")
+        refused.ended.set()
+        with pytest.raises(ConfigError, match="worker 1: another model"):
+            await launch.result
+        assert other.was_killed
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("saves", [False, True])
+async def test_a_stop_waits_for_a_program_that_has_said_that_it_will_save(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, saves: bool
+) -> None:
+    """It says so beforehand: a signal is not handled until a long call of torch has returned."""
+    grace_s = 0.5
+    monkeypatch.setattr(local_launch, "STOP_GRACE_S", grace_s)
+    async with launched(tmp_path, 1) as launch:
+        (program,) = launch.programs
+        await launch.clients[0].report(1, 1, saves_at_signal=saves)
+        signal.raise_signal(signal.SIGINT)
+        await program.asked_to_stop.wait()
+        if saves:
+            await asyncio.sleep(2 * grace_s)
+            program.ended.set()
+        with pytest.raises(Interrupted):
+            await launch.result
+        assert program.was_killed != saves
