@@ -51,7 +51,7 @@ def test_processes_without_tensors_do_not_import_torch() -> None:
 import sys, {", ".join(f"gossamer.{name}" for name in modules)}
 from pathlib import Path
 from unittest.mock import Mock
-from gossamer.launch.site_programs import SiteOptions, SitePrograms
+from gossamer.launch.sites.site_programs import SiteOptions, SitePrograms
 
 site = Mock(is_relay=False, worker=0, changes=None, coordinator="127.0.0.1:1", bucket=None, run="a")
 site.name = "site-0"

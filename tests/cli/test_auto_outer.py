@@ -14,7 +14,7 @@ import gossamer as gm
 from gossamer.cluster.coordinator.client import JoinRefused
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError
-from gossamer.launch import program_session
+from gossamer.launch.local import program_run
 from gossamer.launch.program_recipe import of_user_loops
 from gossamer.outer.rule import outer_rule, outer_values_in
 from gossamer.recipe.loading import load_recipe, variant, with_changes
@@ -133,19 +133,19 @@ def test_a_loop_with_another_method_is_told_its_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize("changes", [[], ["cluster.max_workers=16"]], ids=["fixed", "growing"])
 def test_a_launched_program_stores_its_values(tmp_path: Path, changes: list[str]) -> None:
     given = {"words": ("python",), "method": "diloco:outer=auto", "workers": 2, "rounds": 10}
-    program_session.new_run(given, changes, tmp_path / "run")
-    kept = json.loads((tmp_path / "run" / program_session.PROGRAM_JSON).read_text())
-    _, configuration = program_session.LaunchedProgram(**kept | {"workers": 8}).resolved()
+    program_run.new_run(given, changes, tmp_path / "run")
+    kept = json.loads((tmp_path / "run" / program_run.PROGRAM_JSON).read_text())
+    _, configuration = program_run.LaunchedProgram(**kept | {"workers": 8}).resolved()
     assert outer_values_in(configuration["method"]) == outer_rule(2, 10, 100)
 
 
 def test_a_launched_program_has_values_that_hold_when_it_grows(tmp_path: Path) -> None:
     method = "gasloc:outer=auto,topology=one_peer_exponential"
     given = {"words": ("python",), "method": method, "workers": 2, "rounds": 1000}
-    fixed, _ = program_session.new_run(given, [], tmp_path / "fixed").asked.resolved()
+    fixed, _ = program_run.new_run(given, [], tmp_path / "fixed").asked.resolved()
     with pytest.raises(ConfigError, match="drift apart"):
         fixed.method.check_growth(2, 16)
-    plan = program_session.new_run(given, ["cluster.max_workers=16"], tmp_path / "growing")
+    plan = program_run.new_run(given, ["cluster.max_workers=16"], tmp_path / "growing")
     growing, _ = plan.asked.resolved()
     growing.method.check_growth(2, 16)
 

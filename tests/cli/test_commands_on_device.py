@@ -27,7 +27,7 @@ import gc
 gc.disable()
 import toy_device
 toy_device.register()
-import gossamer.cli, gossamer.cluster.process.worker, gossamer.launch.recipe_session, torch._dynamo
+import gossamer.cli, gossamer.cluster.process.worker, gossamer.launch.local.recipe_run, torch._dynamo
 import gossamer.tasks.text, gossamer.core.process.gc_tuning
 gossamer.cli.parser()
 gossamer.tasks.text.TextTask().read()

@@ -27,8 +27,8 @@ Gossamer = Callable[..., Any]
 def _no_launch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a limit that is not checked from starting hundreds of processes."""
     for name in (
-        "gossamer.launch.recipe_session.run_recipe",
-        "gossamer.launch.program_session.run_program",
+        "gossamer.launch.local.recipe_run.run_recipe",
+        "gossamer.launch.local.program_run.run_program",
     ):
         monkeypatch.setattr(name, lambda *_, **__: pytest.fail("it was launched"))
 

@@ -9,7 +9,7 @@ import pytest
 
 from gossamer import cli
 from gossamer.errors import ConfigError
-from gossamer.launch.program_session import LaunchedProgram
+from gossamer.launch.local.program_run import LaunchedProgram
 from gossamer.methods import DiLoCo
 from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, read_toml, variant
 from gossamer.report.run_folder import RunFolder

@@ -85,7 +85,7 @@ def main(folder: str, room: Sequence[int]) -> None:
     """Run the nodes until stdin ends."""
     from ray.cluster_utils import Cluster
 
-    from gossamer.launch.ray_backend import without_cloud_requests
+    from gossamer.launch.processes.ray_backend import without_cloud_requests
 
     nodes = [
         {"node_ip_address": host, "num_cpus": n, "num_gpus": n, "object_store_memory": 80 * 2**20}

@@ -9,7 +9,7 @@ import pytest
 
 from gossamer import cli
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.launch.programs import Program
+from gossamer.launch.processes.programs import Program
 
 LAUNCH = ["launch", "--workers", "1", "--out", "run"]
 UNEDITED = """

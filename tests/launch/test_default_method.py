@@ -7,9 +7,9 @@ import pytest
 from gossamer import deployment
 from gossamer.cli.processes import _coordinated
 from gossamer.errors import ConfigError
-from gossamer.launch.preparation import prepare_run
+from gossamer.launch.local.program_run import new_run
 from gossamer.launch.program_method import method_to_store
-from gossamer.launch.program_session import new_run
+from gossamer.launch.sites.preparation import prepare_run
 from gossamer.methods import PRESETS, RECOMMENDED, build_method
 from gossamer.methods.auto_outer import outer_note
 from gossamer.recipe.loading import (

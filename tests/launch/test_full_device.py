@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.launch.tracebacks import final_exception
+from gossamer.launch.processes.tracebacks import final_exception
 from harnesses import device_trainer
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 1\n    step()\n'

@@ -10,8 +10,9 @@ import pytest
 
 from gossamer.cluster import outcome
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.launch.programs import Program
-from gossamer.launch.supervisor import Child, Supervisor
+from gossamer.launch.processes.child import Child
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.processes.supervisor import Supervisor
 
 FULL = Path("/dev/full")
 

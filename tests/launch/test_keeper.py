@@ -30,7 +30,7 @@ pathlib.Path("saved").touch()
 
 
 def keeper(folder: Path, *words: str) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", "gossamer.launch.reaper", str(folder), *words]
+    command = [sys.executable, "-m", "gossamer.launch.processes.reaper", str(folder), *words]
     pipe = subprocess.PIPE
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
 
@@ -96,7 +96,7 @@ def test_a_wrapper_does_not_cut_saving_short(tmp_path: Path, script: str, signal
 # The keeper's new child signals it, and is then held up before it can ask to end with it.
 SIGNALLED_AT_FORK = """
 import os, signal, threading, time
-from gossamer.launch import reaper
+from gossamer.launch.processes import reaper
 
 threading.Thread(target=time.sleep, args=(60,), daemon=True).start()
 
@@ -112,7 +112,7 @@ print(reaper.main(".", "sleep", "30"))
 # The signal goes to a thread that was there before the keeper, as one of `sitecustomize` is.
 SIGNALLED_IN_THREAD = """
 import signal, threading, time
-from gossamer.launch import reaper
+from gossamer.launch.processes import reaper
 
 def signal_this_thread():
     while not callable(signal.getsignal(signal.SIGTERM)):
@@ -135,7 +135,7 @@ def test_a_signal_to_the_keeper_reaches_the_program(tmp_path: Path, script: str)
 
 UNDER_NOHUP = """
 import signal
-from gossamer.launch import reaper
+from gossamer.launch.processes import reaper
 
 signal.signal(signal.SIGHUP, signal.SIG_IGN)
 reaper.main(".", "sh", "-c", "kill -HUP $$; echo survived; kill -TERM $$; echo twice")

@@ -30,14 +30,9 @@ from gossamer.comm.context import MethodState
 from gossamer.core.files.run_files import worker_folder
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.launch.programs import Program
-from gossamer.launch.supervisor import (
-    Child,
-    Supervisor,
-    describe_exit,
-    parse_event,
-    refusal_of,
-)
+from gossamer.launch.processes.child import Child, describe_exit, parse_event, refusal_of
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.processes.supervisor import Supervisor
 from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.recipe.runtime_support import unplayed

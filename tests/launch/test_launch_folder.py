@@ -19,7 +19,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import issue
 from gossamer.core.files.checkpoint_folders import read_sealed, seal
 from gossamer.errors import CheckpointError, TooLate
-from gossamer.launch.supervisor import parse_event
+from gossamer.launch.processes.child import parse_event
 from gossamer.methods import build_method
 from gossamer.notices import Channel
 from gossamer.recipe.loading import load_recipe

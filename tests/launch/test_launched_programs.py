@@ -20,9 +20,9 @@ from gossamer.cluster.net.certs import issue
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.core.files.checkpoint_folders import FolderLock, complete, seal
 from gossamer.errors import ConfigError
-from gossamer.launch.program_session import new_run, stopped_run
-from gossamer.launch.programs import Program
-from gossamer.launch.resources import Needs, resources_of
+from gossamer.launch.local.program_run import new_run, stopped_run
+from gossamer.launch.local.resources import Needs, resources_of
+from gossamer.launch.processes.programs import Program
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
 from harnesses.launching import PATIENCE_S, PROGRAM

@@ -11,12 +11,13 @@ import pytest
 
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, Outcome
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch import local_launch, site_session
-from gossamer.launch.local_launch import LocalLaunch
-from gossamer.launch.program_session import ProgramRecord, new_run
-from gossamer.launch.programs import Program
-from gossamer.launch.resources import Resources
-from gossamer.launch.supervisor import Emit
+from gossamer.launch.local import launcher
+from gossamer.launch.local.launcher import LocalLaunch
+from gossamer.launch.local.program_run import ProgramRecord, new_run
+from gossamer.launch.local.resources import Resources
+from gossamer.launch.processes.child import Emit
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.sites import site_session
 from gossamer.report.cluster_view import ClusterView
 from harnesses.coordinators import Worker
 from harnesses.notices import Notices
@@ -107,7 +108,7 @@ async def launched(
 @pytest.fixture(autouse=True)
 def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(site_session, "LOOK_S", 0.01)
-    monkeypatch.setattr(local_launch, "REFRESH_S", 0.01)
+    monkeypatch.setattr(launcher, "REFRESH_S", 0.01)
 
 
 async def test_a_drained_program_that_is_still_loading_is_ended(tmp_path: Path) -> None:
@@ -213,7 +214,7 @@ async def test_a_stop_waits_for_a_program_that_has_said_that_it_will_save(
 ) -> None:
     """It says so beforehand: a signal is not handled until a long call of torch has returned."""
     grace_s = 0.5
-    monkeypatch.setattr(local_launch, "STOP_GRACE_S", grace_s)
+    monkeypatch.setattr(launcher, "STOP_GRACE_S", grace_s)
     async with launched(tmp_path, 1) as launch:
         (program,) = launch.programs
         await launch.clients[0].report(1, 1, saves_at_signal=saves)

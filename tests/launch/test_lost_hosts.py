@@ -16,10 +16,10 @@ from gossamer import cli
 from gossamer.cli.hosts import ending, launch_hosts
 from gossamer.cluster.coordinator.collector import not_delivered
 from gossamer.cluster.coordinator.store import Store
-from gossamer.core.files.run_files import REVISED_ELSEWHERE
+from gossamer.core.files.run_files import REVISED_ELSEWHERE, STORE_FILE
 from gossamer.core.shell import print_note
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.launch.site_file import STORE_FILE, read_site_file
+from gossamer.launch.sites.site_file import read_site_file
 from gossamer.launch.ssh import address, host_watch, keys
 from gossamer.launch.ssh.connection import node
 from gossamer.launch.ssh.connection.node import Node, nodes_of

@@ -15,10 +15,11 @@ from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.store import Store, peek_state
 from gossamer.cluster.model.selection import read_label
 from gossamer.core.files.checkpoint_folders import complete
-from gossamer.launch import places, site_session, supervisor
-from gossamer.launch.programs import Program
-from gossamer.launch.site_file import read_site_file
-from gossamer.launch.site_programs import prepared_of
+from gossamer.launch.processes import supervisor
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.sites import places, site_session
+from gossamer.launch.sites.site_file import read_site_file
+from gossamer.launch.sites.site_programs import prepared_of
 from gossamer.runtime.membership.protocol import Rollback
 from gossamer.runtime.membership.records import SPOILT
 from harnesses.command_line import folder, gossamer

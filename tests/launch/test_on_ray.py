@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossamer.errors import ConfigError
-from gossamer.launch.ray_backend import import_ray
+from gossamer.launch.processes.ray_backend import import_ray
 from gossamer.report.run_folder import RunFolder
 from harnesses import warm_python
 from harnesses.launching import PROGRAM

@@ -34,7 +34,7 @@ sys.addaudithook(note)
 """
 PROGRAM = """
 import os, sys
-from gossamer.launch.ray_backend import ray_cluster
+from gossamer.launch.processes.ray_backend import ray_cluster
 def task():
     try:
         sys.audit("socket.getaddrinfo", "watched")

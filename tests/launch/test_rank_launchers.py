@@ -7,8 +7,8 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.errors import ConfigError
-from gossamer.launch.programs import Program
-from gossamer.launch.rank_launchers import failed_rank, with_free_port
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.processes.rank_launchers import failed_rank, with_free_port
 
 
 def traceback(prefix: str, error: str) -> str:

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.launch.programs import Program
-from gossamer.launch.supervisor import Child, Supervisor
-from gossamer.launch.tracebacks import TracebackFilter, lasting_exception
+from gossamer.launch.processes.child import Child
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.processes.supervisor import Supervisor
+from gossamer.launch.processes.tracebacks import TracebackFilter, lasting_exception
 
 
 def traceback_of(error: str, prefix: str = "") -> list[str]:

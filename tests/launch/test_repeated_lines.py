@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossamer.launch.local_console import LocalConsole
-from gossamer.launch.repeats import FORM_KEPT_S, WAIT_S, RepeatFilter
+from gossamer.launch.local.console import LocalConsole
+from gossamer.launch.processes.repeats import FORM_KEPT_S, WAIT_S, RepeatFilter
 from gossamer.launch.ssh.connection.node import Node, nodes_of
 from gossamer.launch.ssh.console import Console
 from gossamer.launch.ssh.host_list import parse_hosts

@@ -19,9 +19,9 @@ import psutil
 import pytest
 
 from gossamer.cluster.settings import ClusterSettings
-from gossamer.launch import ray_backend
-from gossamer.launch.resources import Needs, resources_of
-from gossamer.launch.slurm import until_first_failure
+from gossamer.launch.local.resources import Needs, resources_of
+from gossamer.launch.processes import ray_backend
+from gossamer.launch.processes.rank_launchers import until_first_failure
 from harnesses.written_commands import ROOT, understand
 
 SCRIPTS, MANIFESTS, UNITS = (
@@ -65,7 +65,7 @@ def test_sigterm_goes_to_the_tasks_of_srun(has_step: bool, tmp_path: Path) -> No
     }.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
-    command = [sys.executable, "-m", "gossamer.launch.reaper", ".", "srun"]
+    command = [sys.executable, "-m", "gossamer.launch.processes.reaper", ".", "srun"]
     variables = {**os.environ, "PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, cwd=tmp_path, env=variables, stdin=pipe, stdout=pipe) as reaper:

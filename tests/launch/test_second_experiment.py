@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
-from gossamer.launch import places, site_session, supervisor
-from gossamer.launch.later_runs import run_folder, stamp_after, stamp_in
-from gossamer.launch.site_file import read_site_file
+from gossamer.launch.processes import supervisor
+from gossamer.launch.sites import places, site_session
+from gossamer.launch.sites.later_runs import run_folder, stamp_after, stamp_in
+from gossamer.launch.sites.site_file import read_site_file
 from gossamer.recipe.loading import shipped_recipes
 from gossamer.report.drawing.page import Page
 from gossamer.report.reading.history import read_runs

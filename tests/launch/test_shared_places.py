@@ -15,9 +15,9 @@ from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.launch.places import Tenant
-from gossamer.launch.site_file import read_site_file
-from gossamer.launch.site_programs import SiteOptions, SitePrograms
+from gossamer.launch.sites.places import Tenant
+from gossamer.launch.sites.site_file import read_site_file
+from gossamer.launch.sites.site_programs import SiteOptions, SitePrograms
 from gossamer.runtime.membership.protocol import PlaceRequest
 from gossamer.runtime.membership.settings import FoundingSettings
 from gossamer.runtime.membership.spec import RunSpec, SharedSettings
@@ -98,8 +98,10 @@ def test_a_worker_that_reports_keeps_its_place_without_a_lease() -> None:
 def test_machines_and_their_nodes_find_their_places(
     gossamer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.launch.places.RENEW_S", 0.02)
-    monkeypatch.setattr("gossamer.launch.places.signals_call", nullcontext)  # one for a process
+    monkeypatch.setattr("gossamer.launch.sites.places.RENEW_S", 0.02)
+    monkeypatch.setattr(
+        "gossamer.launch.sites.places.signals_call", nullcontext
+    )  # one for a process
     address, clock = reserve_address(), ManualClock()
     gossamer("prepare", "--method=diloco", "--workers=2:2", "--out=run", "--coordinator", address)
     at: dict[str, int | None] = {}

@@ -11,8 +11,8 @@ import pytest
 from gossamer.cluster.net import certs
 from gossamer.core.files.checkpoint_folders import FolderLock
 from gossamer.core.fingerprint import fingerprint
-from gossamer.launch.site_file import read_site_file
-from gossamer.launch.site_programs import SiteOptions, SitePrograms
+from gossamer.launch.sites.site_file import read_site_file
+from gossamer.launch.sites.site_programs import SiteOptions, SitePrograms
 from harnesses.command_line import folder, gossamer
 
 __all__ = ["folder", "gossamer"]

@@ -16,7 +16,7 @@ from gossamer import cli
 from gossamer.cli.hosts import ending, launch_hosts
 from gossamer.comm import transfers
 from gossamer.errors import ConfigError
-from gossamer.launch.rank_launchers import ranks_started_by
+from gossamer.launch.processes.rank_launchers import ranks_started_by
 from gossamer.launch.ssh import keys
 from gossamer.launch.ssh.connection import login, node, transfer
 from gossamer.launch.ssh.connection.node import Node, nodes_of

@@ -15,9 +15,9 @@ from safetensors.torch import load_file
 
 from gossamer.cluster.outcome import Outcome
 from gossamer.core.files.checkpoint_folders import complete
-from gossamer.launch import site_session
-from gossamer.launch.programs import Program
-from gossamer.launch.site_file import read_site_file
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.sites import site_session
+from gossamer.launch.sites.site_file import read_site_file
 from gossamer.notices import notify
 from harnesses.command_line import folder, gossamer
 from harnesses.machines import Machines

@@ -24,8 +24,8 @@ import gossamer as gm
 from gossamer.cli.ending import note_results
 from gossamer.cluster.model.loading import loading_code
 from gossamer.cluster.outcome import Outcome
-from gossamer.launch.coordinator_results import STORE_FILE, write_beside_coordinator
 from gossamer.launch.results import export_newest, write_results
+from gossamer.launch.sites.coordinator_results import STORE_FILE, write_beside_coordinator
 from gossamer.report.exporting import export_run
 from harnesses import model_kinds
 from harnesses.joining import coordinator

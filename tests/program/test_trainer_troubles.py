@@ -24,7 +24,7 @@ from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.hugging_face.attach import attach_to
 from gossamer.integrations.hugging_face.best_checkpoint import is_seen_by_all
-from gossamer.launch.tracebacks import lasting_exception
+from gossamer.launch.processes.tracebacks import lasting_exception
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.trainer_best import SKIPPED_MAX, StoredBest
 from gossamer.runtime.ending.best_model import BestHistory, SavedBest

@@ -21,7 +21,7 @@ from gossamer.cluster.model.selection import read_label
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.lab.reproduce.results import PlannedRun
-from gossamer.launch.program_session import stopped_run
+from gossamer.launch.local.program_run import stopped_run
 from gossamer.recipe.loading import dump_recipe, load_recipe, variant
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.identity.description import frozen_names

@@ -31,7 +31,7 @@ from safetensors.torch import load_file
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from gossamer.cluster.coordinator.client import Client
-from gossamer.launch.site_file import read_site_file
+from gossamer.launch.sites.site_file import read_site_file
 from gossamer.methods import build_method
 from gossamer.runtime.membership.protocol import WorkerStatus
 from harnesses import fleet_site

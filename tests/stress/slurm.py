@@ -73,7 +73,7 @@ run = {world = "cluster", threads = 1}
 # As sitecustomize.py: slows a recipe's steps until `hurry` exists, and fails one for `raise-SITE`.
 FAULTS = """
 import os, sys, time
-if "SLURM_STEP_ID" in os.environ and "gossamer.launch.reaper" not in sys.orig_argv:
+if "SLURM_STEP_ID" in os.environ and "gossamer.launch.processes.reaper" not in sys.orig_argv:
     import torch
     def backward(*arguments, real=torch.Tensor.backward, **options):
         if os.path.exists(fault := "raise-" + os.environ["SLURM_PROCID"]):

@@ -49,7 +49,8 @@ from gossamer.core.seeding import torch_stream
 from gossamer.core.tensors.streams import on_stream
 from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.launch.recipe_session import Measurer, RecipePlan
+from gossamer.launch.local.measurer import Measurer
+from gossamer.launch.local.recipe_run import RecipePlan
 from gossamer.methods import METHODS, RECOMMENDED, Method, build_method
 from gossamer.program.ending.held_weights import HeldWeights
 from gossamer.program.engine.step_figures import SampleCounts

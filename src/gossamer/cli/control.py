@@ -177,7 +177,7 @@ def _may_answer(run: str, certs: Path | None, proxy: str | None) -> bool:
 
 def _print_if_finished(run: str, *, json: bool) -> bool:
     """Print the end of a run if its files have one. Raises `RunFailed` for a spoilt run."""
-    from gossamer.launch.finished_run import finished_run
+    from gossamer.launch.sites.finished_run import finished_run
 
     if (end := finished_run(run)) is None:
         if "://" in run:
@@ -216,7 +216,7 @@ def ask[T](
     """
     require_cluster_extra()
     from gossamer.cluster.coordinator.client import Client
-    from gossamer.launch.site_file import explaining_refusal, names_site_file
+    from gossamer.launch.sites.site_file import explaining_refusal, names_site_file
 
     address, credentials = _connection(run := through_ssh(run), certs)
 
@@ -248,7 +248,7 @@ def through_ssh(run: str, *, with_model: bool = False, with_best: bool = False) 
 
 def _connection(run: str, certs: Path | None) -> tuple[str, Credentials | None]:
     """Return the coordinator's address and the credentials for it. Raises `ConfigError`."""
-    from gossamer.launch.site_file import names_site_file, read_site_file
+    from gossamer.launch.sites.site_file import names_site_file, read_site_file
 
     if names_site_file(run):
         if certs is not None:
@@ -301,7 +301,7 @@ def _certificates_of(folder: Path) -> Path | None:
     named = None
     config = folder / "config.toml"
     if os.access(folder / PROGRAM_JSON, os.R_OK):  # which only its owner may
-        from gossamer.launch.program_session import LaunchedProgram
+        from gossamer.launch.local.program_run import LaunchedProgram
 
         recipe, _ = LaunchedProgram.read(folder).resolved()
         named = recipe.cluster.certificates

@@ -41,8 +41,8 @@ from gossamer.recipe.runtime_support import unplayed
 
 if TYPE_CHECKING:
     from gossamer.cluster.job import Job
-    from gossamer.launch.recipe_session import RecipePlan
-    from gossamer.launch.resources import On
+    from gossamer.launch.local.recipe_run import RecipePlan
+    from gossamer.launch.local.resources import On
     from gossamer.recipe.loading import Recipe
 
 _PROCESS_BYTES = 150 * 10**6  # at least, of its own, once it has imported PyTorch
@@ -267,16 +267,16 @@ def _launch_program(
     metrics: str | None,
     verbose: bool,
 ) -> None:
-    from gossamer.launch import program_session
+    from gossamer.launch.local import program_run
     from gossamer.report.cluster_view import has_trouble, worker_table
     from gossamer.report.tables import stdout_console
 
     given = {key: value for key, value in asked.items() if value not in (None, ())}
     if resume is not None:
-        plan = program_session.stopped_run(resume, given, changes)
+        plan = program_run.stopped_run(resume, given, changes)
     else:
-        plan = program_session.new_run(given, changes, out)
-    results = program_session.run_program(plan, metrics, verbose=verbose)
+        plan = program_run.new_run(given, changes, out)
+    results = program_run.run_program(plan, metrics, verbose=verbose)
     summary = results.summary
     if json:
         print_json(summary)
@@ -318,7 +318,7 @@ def _launch_recipe(
     plan: RecipePlan, on: On, gpus: int | None, *, json: bool, metrics: str | None, verbose: bool
 ) -> None:
     from gossamer.cluster.model.best_record import BestRecord
-    from gossamer.launch.recipe_session import run_recipe
+    from gossamer.launch.local.recipe_run import run_recipe
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.tables import comparison_table, stdout_console
     from gossamer.runtime.measure.rising_loss import overshoot_warning
@@ -351,7 +351,7 @@ def _launch_recipe(
 
 def _new(path: Path, changes: list[str], out: Path | None, on: On) -> RecipePlan:
     from gossamer.deployment import job_of
-    from gossamer.launch.recipe_session import RecipePlan
+    from gossamer.launch.local.recipe_run import RecipePlan
     from gossamer.recipe.loading import with_outer_values
     from gossamer.report.run_folder import RunFolder
 
@@ -366,13 +366,8 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Rec
     from gossamer.cluster.changes import MAY_CHANGE, check_changes
     from gossamer.cluster.coordinator.store import peek_state
     from gossamer.deployment import job_of
-    from gossamer.launch.recipe_session import (
-        STORE_FILE,
-        RecipePlan,
-        clear,
-        first_round,
-        step_offsets,
-    )
+    from gossamer.launch.local.recipe_run import STORE_FILE, RecipePlan
+    from gossamer.launch.local.resuming import clear, first_round, step_offsets
     from gossamer.launch.rollback import set_results_aside
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder

@@ -89,7 +89,7 @@ def export(
 
         gossamer export s3://bucket/run --out model
     """
-    from gossamer.launch.later_runs import RUN_NAME, warn_of_later_run
+    from gossamer.launch.sites.later_runs import RUN_NAME, warn_of_later_run
     from gossamer.report.model_folder import has_launchers_model, replacing_model
 
     if best and round_number is not None:

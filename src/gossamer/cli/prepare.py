@@ -21,7 +21,7 @@ from gossamer.core.shell import gossamer_command, print_note
 from gossamer.errors import ConfigError
 
 if TYPE_CHECKING:
-    from gossamer.launch.preparation import Preparation
+    from gossamer.launch.sites.preparation import Preparation
 
 RevokeOption = Annotated[
     list[str] | None,
@@ -99,7 +99,7 @@ def prepare(
     """
     require_cluster_extra()
     refuse_url(out)
-    from gossamer.launch.preparation import prepare_run
+    from gossamer.launch.sites.preparation import prepare_run
 
     named = {"recipe": recipe, "method": method, "rounds": rounds, **_sizes(workers)}
     given = {key: value for key, value in named.items() if value is not None}

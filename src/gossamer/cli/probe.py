@@ -137,7 +137,7 @@ def _identity(
 ) -> tuple[int, Credentials | None]:
     """Return this site's index and credentials. Raises `ConfigError`."""
     from gossamer.deployment import credentials_of
-    from gossamer.launch.site_file import read_site_file
+    from gossamer.launch.sites.site_file import read_site_file
 
     if file is None:
         index = _own_index(index, certs, is_leader=is_leader)

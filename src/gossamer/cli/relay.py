@@ -99,7 +99,7 @@ def relay(
 def _access(file: Path | None, join: str | None, certs: Path | None) -> tuple[str, Credentials]:
     """Return the coordinator's address and the relay's credentials. Raises `ConfigError`."""
     from gossamer.cluster.net.certs import RELAY_NAME, Credentials
-    from gossamer.launch.site_file import read_site_file
+    from gossamer.launch.sites.site_file import read_site_file
 
     if file is not None and certs is None:
         content = read_site_file(file)

@@ -164,7 +164,7 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
 def _with_taped_settings(recipe: Recipe, then: dict[str, Any]) -> Recipe:
     """Return the recipe with the settings of a tape's configuration, except for files and code."""
     from gossamer.deployment import job_of
-    from gossamer.launch.site_file import check_names_no_code
+    from gossamer.launch.sites.site_file import check_names_no_code
     from gossamer.recipe.loading import build_recipe, recipe_tables
 
     now, tables = loads(canonical(job_of(recipe).configuration)), recipe_tables(recipe)

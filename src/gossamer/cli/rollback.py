@@ -101,8 +101,8 @@ def rollback(
 
 
 def _bucket_of(run: str) -> str | None:
-    from gossamer.launch.finished_run import latest_run
-    from gossamer.launch.site_file import names_site_file, read_site_file
+    from gossamer.launch.sites.finished_run import latest_run
+    from gossamer.launch.sites.site_file import names_site_file, read_site_file
 
     return latest_run(Path(run), read_site_file(Path(run)))[1] if names_site_file(run) else None
 
@@ -110,7 +110,8 @@ def _bucket_of(run: str) -> str | None:
 def _store_of(run: str) -> Path | None:
     """Return the store that the argument names; None for an address. Raises `ConfigError`."""
     from gossamer.cluster.coordinator.store import is_store
-    from gossamer.launch.site_file import STORE_FILE, names_site_file, read_site_file, started_in
+    from gossamer.core.files.run_files import STORE_FILE
+    from gossamer.launch.sites.site_file import names_site_file, read_site_file, started_in
 
     path = Path(run)
     if names_site_file(run):

@@ -38,7 +38,7 @@ from gossamer.core.process.gc_tuning import large_imports
 from gossamer.core.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
-    from gossamer.launch.site_programs import SitePrograms
+    from gossamer.launch.sites.site_programs import SitePrograms
 
 FileArgument = Annotated[
     Path, typer.Argument(metavar="FILE", help="A site.json, site-N.json or coordinator.json.")
@@ -168,8 +168,8 @@ def start(
     log_with_times()
     require_cluster_extra()
     with large_imports():
-        from gossamer.launch.site_programs import SiteOptions
-        from gossamer.launch.site_start import start_site
+        from gossamer.launch.sites.site_programs import SiteOptions
+        from gossamer.launch.sites.start import start_site
 
     give_name(name)
     options = SiteOptions(
@@ -204,7 +204,7 @@ def _conclude(file: Path, site: SitePrograms, outcome: Outcome, *, json: bool) -
     """Write a coordinator's results, and tell of the run's end; raise the error of a failed one."""
     results = None
     if site.file.worker is None and not is_launched():  # else its launcher writes them
-        from gossamer.launch.coordinator_results import write_beside_coordinator
+        from gossamer.launch.sites.coordinator_results import write_beside_coordinator
 
         results = write_beside_coordinator(site, outcome)
     if outcome.ending in FAILED_ENDS:

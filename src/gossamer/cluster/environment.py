@@ -12,7 +12,7 @@ from gossamer.core.redaction import COPIED_TO, below
 from gossamer.errors import ConfigError
 
 PREFIX = "GOSSAMER_"
-REAPER = "gossamer.launch.reaper"  # the module through which a launcher starts a program
+REAPER = "gossamer.launch.processes.reaper"  # the module through which a launcher starts a program
 SITE_MARK = "PYTHON_GOSSAMER_SITE"  # over ssh, `deepspeed` passes on PYTHON* but not GOSSAMER_*
 _OF_ONE_RUN = ("COORDINATOR", "WORKER", "HOST", "FOLDER", "CERTIFICATES", "LISTEN", "OUTCOME")
 

@@ -26,12 +26,12 @@ from gossamer.cluster.net.channels import cancellable
 from gossamer.cluster.record.folder_settings import settings_in
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.metrics_file import METRICS
-from gossamer.core.files.run_files import DELIVERED, DELIVERED_RECIPE, worker_name
+from gossamer.core.files.run_files import DELIVERED, DELIVERED_RECIPE, STORE_FILE, worker_name
 from gossamer.core.redaction import without_secrets
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
-from gossamer.launch.finished_run import at_url, latest_run
-from gossamer.launch.later_runs import warn_of_later_run
-from gossamer.launch.site_file import STORE_FILE, SiteFile, explaining_refusal, read_site_file
+from gossamer.launch.sites.finished_run import at_url, latest_run
+from gossamer.launch.sites.later_runs import warn_of_later_run
+from gossamer.launch.sites.site_file import SiteFile, explaining_refusal, read_site_file
 from gossamer.notices import notify
 from gossamer.recipe.loading import load_recipe, recipe_tables
 from gossamer.report.exporting import Exported, export_run, export_selected

@@ -15,10 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import torch
+
+from gossamer.cluster.job import Job
 from gossamer.cluster.model.selection import select_newest
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.run_files import MODEL, REPORT, RESERVED, WORKER_GLOB
 from gossamer.core.shell import gossamer_command
+from gossamer.core.units import format_bytes
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.notices import notify
 from gossamer.report.drawing.page import Page
@@ -27,6 +31,8 @@ from gossamer.report.model_folder import has_launchers_model, mark_as_launchers,
 from gossamer.report.reading.history import read_runs
 from gossamer.report.reading.records import whole_runs
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime.memory import free_bytes
+from gossamer.training.layout import ParameterLayout
 
 Export = Callable[[Path], str | None]
 """Writes a run's model to a new folder, and returns any note on it for the user."""
@@ -113,3 +119,15 @@ def _write_report(folder: Path) -> Path | None:
         notify("report_not_written", f"no {REPORT}: {error}", severity="info")
         return None
     return folder / REPORT
+
+
+def check_room(job: Job, device: torch.device) -> None:
+    """Raise `ConfigError` unless the device has room for the model and a vector to evaluate."""
+    with torch.device("meta"):
+        layout = ParameterLayout.of(job.task.build())
+    free = free_bytes(device)[device.type]
+    needed = layout.frozen_bytes + 2 * layout.numel * layout.dtype.itemsize
+    if free is not None and free < needed:
+        raise ConfigError(
+            f"{device} has {format_bytes(free)} free, and it takes {format_bytes(needed)}"
+        )

@@ -8,10 +8,9 @@ from gossamer.cluster.coordinator.store import is_store
 from gossamer.cluster.model.results import read_summary
 from gossamer.cluster.record.fold import RunTotals
 from gossamer.core.files.atomic import SCHEMA_VERSION
-from gossamer.core.files.run_files import DELIVERED, SYNCER_GLOB, WORKER_GLOB
+from gossamer.core.files.run_files import DELIVERED, STORE_FILE, SYNCER_GLOB, WORKER_GLOB
 from gossamer.errors import CheckpointError
 from gossamer.events import Lost, Summary
-from gossamer.launch.site_file import STORE_FILE
 from gossamer.notices import notify
 from gossamer.report.reading.delivered import replacement_in
 from gossamer.report.reading.history import stored_history

@@ -24,7 +24,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, read_outcome
 from gossamer.cluster.process.ending.delivery import ModelDelivery, Results
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.launch.site_file import read_site_file
+from gossamer.launch.sites.site_file import read_site_file
 from harnesses.command_line import folder, gossamer
 
 __all__ = ["folder", "gossamer"]

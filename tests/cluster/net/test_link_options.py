@@ -7,7 +7,7 @@ import pytest
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.sockets import listen_at
-from gossamer.launch.site_programs import SiteOptions
+from gossamer.launch.sites.site_programs import SiteOptions
 from gossamer.program.options import checked_link
 
 

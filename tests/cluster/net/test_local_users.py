@@ -19,7 +19,7 @@ from gossamer.cluster.net.local_users import can_tell_users, owner_of_caller
 from gossamer.cluster.net.sockets import Connection
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.errors import ConfigError
-from gossamer.launch import resources
+from gossamer.launch.local import resources
 from harnesses.coordinators import Worker, running
 
 OTHER = 54321

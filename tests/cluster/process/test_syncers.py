@@ -23,7 +23,7 @@ from gossamer.comm.state import shared_tensors
 from gossamer.decoupled.letters import LOST
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
-from gossamer.launch.recipe_session import first_round
+from gossamer.launch.local.resuming import first_round
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.transfer.donor import digest

@@ -25,7 +25,7 @@ from gossamer.core.files.run_files import syncer_folder, worker_folder
 from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
-from gossamer.launch.recipe_session import first_round
+from gossamer.launch.local.resuming import first_round
 from gossamer.methods import build_method
 from gossamer.runtime.membership.protocol import Entry
 from harnesses.checkpoints import JOB, RUN, names, save, trained

@@ -62,6 +62,7 @@ SYNCER_PREFIX = "syncer-"
 ROUND_PREFIX = "round-"
 WORKER_GLOB = f"{WORKER_PREFIX}*"
 SYNCER_GLOB = f"{SYNCER_PREFIX}*"
+STORE_FILE = "coordinator.sqlite"
 
 
 def folders_here(run: Path) -> list[Path]:

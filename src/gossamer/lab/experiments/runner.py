@@ -160,7 +160,7 @@ class Runner:
 
     def _on_ray(self, comparison: Comparison, left: list[ComparedRun]) -> None:
         """Simulate each run as a task, which Ray restarts if its node is lost."""
-        from gossamer.launch.ray_backend import gpus_for, ray_cluster
+        from gossamer.launch.processes.ray_backend import gpus_for, ray_cluster
 
         with ray_cluster() as ray:
             waiting = {}

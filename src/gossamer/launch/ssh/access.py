@@ -11,7 +11,7 @@ from typing import NamedTuple, TypedDict
 from gossamer.cluster.net.addresses import split_address
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import RunFailed
-from gossamer.launch.site_file import COORDINATOR_FILE
+from gossamer.launch.sites.site_file import COORDINATOR_FILE
 from gossamer.launch.ssh import keys
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.connection.node import Node, nodes_of

@@ -7,10 +7,10 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from gossamer.launch.repeats import WAIT_S, RepeatFilter, is_problem
+from gossamer.launch.processes.repeats import WAIT_S, RepeatFilter, is_problem
+from gossamer.launch.processes.tracebacks import TracebackFilter
 from gossamer.launch.ssh.connection.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.tracebacks import TracebackFilter
 from gossamer.notices import hides_details, notify
 from gossamer.printing import folded
 

@@ -7,9 +7,9 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
+from gossamer.core.files.run_files import STORE_FILE
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, GossamerError, RunFailed
-from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import tunnels
 from gossamer.launch.ssh.census import fence
 from gossamer.launch.ssh.connection.node import Node, failures_of

@@ -18,7 +18,7 @@ from pydantic import BaseModel, Field
 from gossamer.core.files.atomic import HOSTS_JSON, write_atomically
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
-from gossamer.launch.site_file import (
+from gossamer.launch.sites.site_file import (
     COORDINATOR_FILE,
     PreparedSettings,
     RunOverSsh,

@@ -17,7 +17,7 @@ from gossamer.cluster.probe.findings import Finding
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.process.cgroups import granted_share_of_cores
 from gossamer.errors import GossamerError
-from gossamer.launch.site_file import read_site_file
+from gossamer.launch.sites.site_file import read_site_file
 
 RESULT = "links.json"  # in the coordinator's folder
 

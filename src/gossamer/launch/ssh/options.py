@@ -99,7 +99,9 @@ def _check_addresses(record: HostsRecord) -> None:
 def _check_rate_and_bucket(given: dict[str, Any]) -> None:
     known_rate(given.get("rate"))
     if given.get("bucket"):
-        from gossamer.launch.preparation import check_bucket  # only now, as it imports PyTorch
+        from gossamer.launch.sites.preparation import (
+            check_bucket,  # only now, as it imports PyTorch
+        )
 
         check_bucket(given["bucket"])
 

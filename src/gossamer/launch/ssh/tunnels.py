@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from gossamer.cluster.net.addresses import join_address
 from gossamer.core.files.atomic import write_atomically
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.site_file import holders_at, read_site_file
+from gossamer.launch.sites.site_file import holders_at, read_site_file
 from gossamer.launch.ssh import address, keys
 from gossamer.launch.ssh.connection.login import LOCALHOST, ssh_settings
 from gossamer.launch.ssh.connection.node import Node, failures_of, nodes_of

@@ -80,7 +80,7 @@ MARKED = 8192  # examples by which sites measure the overlap of data that differ
 MARK_DIGITS = 8
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 FILES_COMPARED = 128  # of a program
-STAMP = r"[0-9]{8}-[0-9]{6}"  # see `launch.later_runs`
+STAMP = r"[0-9]{8}-[0-9]{6}"  # see `launch.sites.later_runs`
 _BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?$"
 _COMPARED = ("configuration", "task")  # fields with settings, which must arrive as they are
 

@@ -14,7 +14,7 @@ from gossamer.cluster.outcome import LAUNCHED_VARIABLE
 from gossamer.core.checks import LOGINS_AT_ONCE
 from gossamer.core.units import format_duration
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.rank_launchers import ranks_started_by
+from gossamer.launch.processes.rank_launchers import ranks_started_by
 from gossamer.launch.ssh.connection.login import ConnectionLost, Login
 from gossamer.launch.ssh.host import agent, authorized_keys, folders, gpus, processes
 from gossamer.launch.ssh.record import HostsRecord

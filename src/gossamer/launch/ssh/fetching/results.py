@@ -6,8 +6,7 @@ import time
 from pathlib import Path
 
 from gossamer.cluster.outcome import Ending, Outcome
-from gossamer.core.files.run_files import DELIVERED, DELIVERED_RECIPE, TAPE
-from gossamer.launch.site_file import STORE_FILE
+from gossamer.core.files.run_files import DELIVERED, DELIVERED_RECIPE, STORE_FILE, TAPE
 from gossamer.launch.ssh.connection import transfer
 from gossamer.launch.ssh.connection.node import Node, times_since_end_s
 from gossamer.launch.ssh.host import processes

@@ -9,7 +9,7 @@ from pathlib import Path
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.site_file import COORDINATOR_FILE
+from gossamer.launch.sites.site_file import COORDINATOR_FILE
 from gossamer.launch.ssh import address, keys, tunnels
 from gossamer.launch.ssh.census import Census, fence
 from gossamer.launch.ssh.connection.node import Node, failures_of, on_all, persistently
@@ -177,7 +177,7 @@ def _site_for(folder: Path, record: HostsRecord, host: Host) -> int:
 
 def _prepare_site(folder: Path, record: HostsRecord) -> int:
     """Write the file of one more site, and return its index."""
-    from gossamer.launch.preparation import prepare_run  # only now, as it imports PyTorch
+    from gossamer.launch.sites.preparation import prepare_run  # only now, as it imports PyTorch
 
     in_use = [f"site-{index}.json" for index in HostsRecord.read(folder).indices]
     for path in keys.folder_of(folder).glob("site-*.json"):

@@ -143,7 +143,7 @@ class Start:
     def _supply(
         self, folder: Path, address: str, source: provision.Current | Node, former: list[Node]
     ) -> Ready:
-        from gossamer.launch.preparation import prepare_run  # only now, as it imports PyTorch
+        from gossamer.launch.sites.preparation import prepare_run  # only now, as it imports PyTorch
 
         record = self._nodes[0].record
         with keys.preparing(folder) as (place, run):
@@ -182,7 +182,7 @@ class Start:
 
 def _import_preparation() -> None:
     with large_imports():
-        import_module("gossamer.launch.preparation")
+        import_module("gossamer.launch.sites.preparation")
 
 
 def _project_of(record: HostsRecord) -> str:

@@ -8,12 +8,10 @@ import torch
 from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.model.results import read_summary
 from gossamer.cluster.outcome import Outcome
-from gossamer.core.files.run_files import DELIVERED, WORKER_GLOB
+from gossamer.core.files.run_files import DELIVERED, STORE_FILE, WORKER_GLOB
 from gossamer.deployment import job_of
-from gossamer.launch.recipe_session import check_room
-from gossamer.launch.results import RunResults, export_newest, write_results
-from gossamer.launch.site_file import STORE_FILE
-from gossamer.launch.site_programs import SitePrograms
+from gossamer.launch.results import RunResults, check_room, export_newest, write_results
+from gossamer.launch.sites.site_programs import SitePrograms
 from gossamer.launch.summary import summary_of
 from gossamer.notices import notify
 from gossamer.recipe.loading import load_recipe

@@ -18,24 +18,20 @@ from gossamer.cluster.outcome import (
 from gossamer.cluster.program_fingerprint import JOB_IDS
 from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.checkpoint_folders import FolderLock, complete, is_locked
-from gossamer.core.files.run_files import worker_folder
+from gossamer.core.files.run_files import STORE_FILE, worker_folder
 from gossamer.core.process.signals import signals_call
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.finished_run import (
-    at_url,
-)
-from gossamer.launch.later_runs import RUN_NAME, LaterRun, latest, run_name, stamp_after
-from gossamer.launch.places import Tenant
-from gossamer.launch.site_file import (
-    STORE_FILE,
-    note_start,
-    read_site_file,
-)
-from gossamer.launch.site_programs import SiteOptions, SitePrograms, prepared_of
-from gossamer.launch.site_session import LOOK_S, MAIN, GivenUp, SiteSession
-from gossamer.launch.supervisor import (
+from gossamer.launch.processes.supervisor import (
     DEATH_LINES,
 )
+from gossamer.launch.sites.finished_run import (
+    at_url,
+)
+from gossamer.launch.sites.later_runs import RUN_NAME, LaterRun, latest, run_name, stamp_after
+from gossamer.launch.sites.places import Tenant
+from gossamer.launch.sites.site_file import note_start, read_site_file
+from gossamer.launch.sites.site_programs import SiteOptions, SitePrograms, prepared_of
+from gossamer.launch.sites.site_session import LOOK_S, MAIN, GivenUp, SiteSession
 from gossamer.notices import details_to, notify
 
 _CONTINUES = f"{resuming_command()} continues the run"
@@ -85,7 +81,9 @@ def _run_to_coordinate(path: Path, site: SitePrograms) -> SitePrograms:
     if not options.new_run or is_locked(site.own_folder):  # `_claimed` refuses the latter
         return site
     if file.settings and (recipe := options.recipe or file.settings.recipe):
-        from gossamer.launch.preparation import check_syncers  # only here, as it imports PyTorch
+        from gossamer.launch.sites.preparation import (
+            check_syncers,  # only here, as it imports PyTorch
+        )
 
         check_syncers(file, Path(recipe), [*file.settings.changes, *options.changes])
     with suppress(OSError):

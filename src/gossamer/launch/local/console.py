@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from gossamer.launch.repeats import WAIT_S, RepeatFilter
-from gossamer.launch.supervisor import DEATH_LINES
+from gossamer.launch.processes.repeats import WAIT_S, RepeatFilter
+from gossamer.launch.processes.supervisor import DEATH_LINES
 from gossamer.notices import hides_details, notify
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line

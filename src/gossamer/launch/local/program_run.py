@@ -26,19 +26,20 @@ from gossamer.core.settings import Settings
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.events import Failed
-from gossamer.launch.local_launch import launch_here
-from gossamer.launch.local_record import LaunchRecord
-from gossamer.launch.local_sites import LOG, Work
+from gossamer.launch.local.launcher import launch_here
+from gossamer.launch.local.local_sites import LOG, Work
+from gossamer.launch.local.recipe_run import STORE_FILE
+from gossamer.launch.local.record import LaunchRecord
+from gossamer.launch.local.resources import Needs, On, resources_of
+from gossamer.launch.local.resuming import clear, first_round, step_offsets
+from gossamer.launch.processes.programs import NOT_ATTACHED
+from gossamer.launch.processes.rank_launchers import ranks_started_by
 from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_recipe import of_user_loops, program_settings
-from gossamer.launch.programs import NOT_ATTACHED
-from gossamer.launch.rank_launchers import ranks_started_by
-from gossamer.launch.recipe_session import STORE_FILE, clear, first_round, step_offsets
-from gossamer.launch.resources import Needs, On, resources_of
 from gossamer.launch.results import RunResults, export_newest, write_results
 from gossamer.launch.rollback import set_results_aside
-from gossamer.launch.site_file import PreparedSettings
-from gossamer.launch.site_programs import SiteOptions
+from gossamer.launch.sites.site_file import PreparedSettings
+from gossamer.launch.sites.site_programs import SiteOptions
 from gossamer.launch.summary import summary_of
 from gossamer.methods.auto_outer import is_auto
 from gossamer.notices import notify

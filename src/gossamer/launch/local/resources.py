@@ -14,8 +14,9 @@ from gossamer.cluster.net.local_users import can_tell_users
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.core.process.cgroups import usable_cores
 from gossamer.errors import ConfigError
+from gossamer.launch.processes.child import Child
+from gossamer.launch.processes.supervisor import Place
 from gossamer.launch.ssh.host.gpus import VISIBLE, names_in, share_of
-from gossamer.launch.supervisor import Child, Place
 from gossamer.notices import notify
 
 On = Literal["local", "ray"]
@@ -86,7 +87,12 @@ def resources_of(
                 max(1, usable_cores() // (needs.workers + needs.syncers)),
             )
         return
-    from gossamer.launch.ray_backend import RayStarter, address_among, gpus_for, ray_cluster
+    from gossamer.launch.processes.ray_backend import (
+        RayStarter,
+        address_among,
+        gpus_for,
+        ray_cluster,
+    )
 
     with ray_cluster() as ray:
         if needs.gpus is None:

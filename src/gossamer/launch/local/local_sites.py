@@ -14,10 +14,10 @@ from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.program_fingerprint import of_command
 from gossamer.core.files.run_files import syncer_folder, worker_folder
 from gossamer.deployment import credentials_of
-from gossamer.launch.programs import Program
-from gossamer.launch.resources import Resources
-from gossamer.launch.site_file import PreparedSettings, SiteFile
-from gossamer.launch.site_programs import SiteOptions, SitePrograms
+from gossamer.launch.local.resources import Resources
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.sites.site_file import PreparedSettings, SiteFile
+from gossamer.launch.sites.site_programs import SiteOptions, SitePrograms
 from gossamer.recipe.loading import Recipe
 from gossamer.runtime.membership.protocol import ProgramFingerprint
 

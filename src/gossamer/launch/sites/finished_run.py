@@ -24,18 +24,12 @@ from gossamer.cluster.program_fingerprint import (
 )
 from gossamer.core.files.atomic import is_launched_folder
 from gossamer.core.files.checkpoint_folders import complete
-from gossamer.core.files.run_files import SUMMARY, WORKER_GLOB
+from gossamer.core.files.run_files import STORE_FILE, SUMMARY, WORKER_GLOB
 from gossamer.core.redaction import below, scrubbed, without_secrets
 from gossamer.errors import ConfigError, ProgramChanged, RunFailed
-from gossamer.launch.later_runs import LaterRun, latest, run_folder, stamp_in
-from gossamer.launch.site_file import (
-    STORE_FILE,
-    SiteFile,
-    names_site_file,
-    read_site_file,
-    started_in,
-)
-from gossamer.launch.site_programs import SitePrograms
+from gossamer.launch.sites.later_runs import LaterRun, latest, run_folder, stamp_in
+from gossamer.launch.sites.site_file import SiteFile, names_site_file, read_site_file, started_in
+from gossamer.launch.sites.site_programs import SitePrograms
 from gossamer.notices import notify
 from gossamer.runtime.membership import persistence
 

@@ -23,13 +23,14 @@ from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.program_fingerprint import of_command
 from gossamer.core.files.atomic import write_atomically
+from gossamer.core.files.run_files import STORE_FILE
 from gossamer.core.fingerprint import fingerprint
 from gossamer.core.redaction import COPIED_TO, below
 from gossamer.core.units import parse_rate, write_rate
 from gossamer.errors import ConfigError
-from gossamer.launch.later_runs import RUN_NAME, run_folder, run_name, stamp_in
-from gossamer.launch.programs import Program
-from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.sites.later_runs import RUN_NAME, run_folder, run_name, stamp_in
+from gossamer.launch.sites.site_file import SiteFile, check_names_no_code
 from gossamer.runtime.membership.protocol import PreparedRun, ProgramFingerprint
 
 # A site's owner decides what it reads, writes and dials, so only its own file says that.

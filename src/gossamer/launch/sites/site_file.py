@@ -27,13 +27,12 @@ from gossamer.core.files.atomic import write_atomically
 from gossamer.core.files.run_files import SITE_FILE_NOTE
 from gossamer.core.fingerprint import fingerprint
 from gossamer.errors import ConfigError, UnknownVersion
-from gossamer.launch.later_runs import run_folder, stamp_in
+from gossamer.launch.sites.later_runs import run_folder, stamp_in
 from gossamer.recipe.overrides import apply_overrides
 from gossamer.stored.settings import open_options
 
 COORDINATOR_FILE = "coordinator.json"
 SHARED_FILE = "site.json"
-STORE_FILE = "coordinator.sqlite"
 _FORMAT = "gossamer site file"
 _VERSIONS = (1, 2, 3)  # 2 and 3 add fields that have defaults
 _BYTES_MAX = 2**24

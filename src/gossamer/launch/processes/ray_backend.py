@@ -20,9 +20,10 @@ from gossamer.core.debug_log import LOG_VARIABLE
 from gossamer.core.shell import needs_extra
 from gossamer.errors import ConfigError
 from gossamer.events import Started
-from gossamer.launch.programs import Program
-from gossamer.launch.reaper import REFUSED
-from gossamer.launch.supervisor import Child, Emit, StartedProcess, refusal_of
+from gossamer.launch.processes.child import Child, Emit, refusal_of
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.processes.reaper import REFUSED
+from gossamer.launch.processes.supervisor import StartedProcess
 from gossamer.notices import NoticeRecord
 
 PLACED_S = 10.0  # within which Ray places a process where there is room

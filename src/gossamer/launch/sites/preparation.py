@@ -25,7 +25,7 @@ from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_recipe import of_user_loops, program_settings
-from gossamer.launch.site_file import (
+from gossamer.launch.sites.site_file import (
     COORDINATOR_FILE,
     SHARED_FILE,
     PreparedSettings,

@@ -14,7 +14,7 @@ from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE, of_command
 from gossamer.core.process.signals import GRACE_VARIABLE, UNLIMITED
 from gossamer.launch import attached
-from gossamer.launch.rank_launchers import with_free_port
+from gossamer.launch.processes.rank_launchers import with_free_port
 from gossamer.notices import (
     CONSOLE_VARIABLE,
     DETAIL_CODES_VARIABLE,

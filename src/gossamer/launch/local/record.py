@@ -8,7 +8,7 @@ from typing import Any
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.record.fold import RunClock, RunFold
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.launch.local_sites import Work
+from gossamer.launch.local.local_sites import Work
 from gossamer.launch.results import RunResults
 from gossamer.runtime.membership.persistence import take_accounts
 

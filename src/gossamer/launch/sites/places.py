@@ -19,10 +19,10 @@ from gossamer.cluster.outcome import FAILED_ENDS, Outcome, read_run_end
 from gossamer.core.files.checkpoint_folders import FolderLock
 from gossamer.core.process.signals import signals_call
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.launch.finished_run import check_unchanged, late_outcome, recorded_outcome
-from gossamer.launch.later_runs import LaterRun
-from gossamer.launch.site_file import SiteFile, explaining_refusal
-from gossamer.launch.site_programs import SiteOptions, SitePrograms
+from gossamer.launch.sites.finished_run import check_unchanged, late_outcome, recorded_outcome
+from gossamer.launch.sites.later_runs import LaterRun
+from gossamer.launch.sites.site_file import SiteFile, explaining_refusal
+from gossamer.launch.sites.site_programs import SiteOptions, SitePrograms
 from gossamer.notices import notify
 from gossamer.runtime.membership.protocol import Place, PlaceRequest
 

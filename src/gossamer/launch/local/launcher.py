@@ -38,15 +38,16 @@ from gossamer.errors import (
     RunFailed,
     Spoilt,
 )
-from gossamer.launch.local_console import LocalConsole
-from gossamer.launch.local_record import LaunchRecord
-from gossamer.launch.local_sites import LOG, OUTCOMES, local_sites
-from gossamer.launch.programs import Program
-from gossamer.launch.resources import Resources
+from gossamer.launch.local.console import LocalConsole
+from gossamer.launch.local.local_sites import LOG, OUTCOMES, local_sites
+from gossamer.launch.local.record import LaunchRecord
+from gossamer.launch.local.resources import Resources
+from gossamer.launch.processes.child import Emit
+from gossamer.launch.processes.programs import Program
+from gossamer.launch.processes.supervisor import StartedProcess, Supervisor
 from gossamer.launch.results import RunResults
-from gossamer.launch.site_session import MAIN, GivenUp, SiteSession
+from gossamer.launch.sites.site_session import MAIN, GivenUp, SiteSession
 from gossamer.launch.summary import summary_of
-from gossamer.launch.supervisor import Emit, StartedProcess, Supervisor
 from gossamer.notices import details_to, notify
 from gossamer.report.cluster_view import ClusterView
 from gossamer.runtime.guard.alarms import GUARD_EVENTS

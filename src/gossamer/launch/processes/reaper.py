@@ -1,6 +1,6 @@
 """Runs a user's program, and kills all its processes when it ends.
 
-    python -m gossamer.launch.reaper DIRECTORY PROGRAM [ARGUMENT ...]
+    python -m gossamer.launch.processes.reaper DIRECTORY PROGRAM [ARGUMENT ...]
 
 The reaper exits as the program does. It kills the program when the other end of its stdin is
 closed, which happens when the launcher asks for that or dies. Programs that start processes in
@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from gossamer.cluster.signal_relay import RELAY_VARIABLE, SignalRelay
-from gossamer.launch.slurm import signal_tasks
+from gossamer.launch.processes.rank_launchers import signal_tasks
 
 REFUSED = 2  # the exit code of a process that would be refused again
 PAUSE_S = 0.01  # between two checks for processes that are being killed

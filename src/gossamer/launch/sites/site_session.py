@@ -34,29 +34,28 @@ from gossamer.cluster.outcome import (
 )
 from gossamer.cluster.program_fingerprint import record_outputs, record_program
 from gossamer.errors import ConfigError, CoordinatorReplaced, Interrupted, ProgramChanged, RunFailed
-from gossamer.launch.finished_run import (
+from gossamer.launch.processes.child import Child, describe_exit
+from gossamer.launch.processes.programs import NOT_ATTACHED, Program
+from gossamer.launch.processes.reaper import REFUSED
+from gossamer.launch.processes.supervisor import (
+    DEATH_LINES,
+    EventSink,
+    Place,
+    StartedProcess,
+    Supervisor,
+)
+from gossamer.launch.sites.finished_run import (
     NEW_RUN_LOOKS,
     check_unchanged,
     late_outcome,
     recorded_outcome,
 )
-from gossamer.launch.later_runs import LaterRun
-from gossamer.launch.programs import NOT_ATTACHED, Program
-from gossamer.launch.reaper import REFUSED
-from gossamer.launch.site_file import (
+from gossamer.launch.sites.later_runs import LaterRun
+from gossamer.launch.sites.site_file import (
     SiteFile,
     explaining_refusal,
 )
-from gossamer.launch.site_programs import SitePrograms, following, prepared_of
-from gossamer.launch.supervisor import (
-    DEATH_LINES,
-    Child,
-    EventSink,
-    Place,
-    StartedProcess,
-    Supervisor,
-    describe_exit,
-)
+from gossamer.launch.sites.site_programs import SitePrograms, following, prepared_of
 from gossamer.notices import notify
 from gossamer.printing import printable
 from gossamer.runtime.membership.protocol import ProgramFingerprint, Status
