@@ -27,7 +27,8 @@ import gc
 gc.disable()
 import toy_device
 toy_device.register()
-import gossamer.cli, gossamer.cluster.process.worker, gossamer.launch.local.recipe_run, torch._dynamo
+import gossamer.cli, gossamer.cluster.process.worker, gossamer.launch.local.recipe_run
+import torch._dynamo
 import gossamer.tasks.text, gossamer.core.process.gc_tuning
 gossamer.cli.parser()
 gossamer.tasks.text.TextTask().read()

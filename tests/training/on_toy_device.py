@@ -50,7 +50,6 @@ from gossamer.core.tensors.streams import on_stream
 from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.local.measurer import Measurer
-from gossamer.launch.local.recipe_run import RecipePlan
 from gossamer.methods import METHODS, RECOMMENDED, Method, build_method
 from gossamer.program.ending.held_weights import HeldWeights
 from gossamer.program.engine.step_figures import SampleCounts
@@ -60,8 +59,6 @@ from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.parameters import UserParameters
 from gossamer.program.state.state_device import ANYWHERE, note_full_device
 from gossamer.program.trainer_best import GradientCheck
-from gossamer.recipe.loading import load_recipe
-from gossamer.report.run_folder import RunFolder
 from gossamer.runtime import memory as runtime_memory
 from gossamer.runtime.compiling import prepare_kernels
 from gossamer.runtime.measure.settings import Measure
@@ -458,10 +455,7 @@ def test_the_launcher_evaluates_without_a_replicas_room(
     cases = ((TinyMLP(), 2 * size, "toy"), (TinyMLP(), size, "cpu"), (Hungry(), 2 * size, "cpu"))
     for task, free_bytes, device in cases:
         monkeypatch.setattr(Module, "free_bytes", free_bytes)
-        plan = RecipePlan(
-            load_recipe(Path("cluster")), replace(job, task=task), RunFolder(tmp_path)
-        )
-        measurer = Measurer(plan)
+        measurer = Measurer(replace(job, task=task), tmp_path, gm.Measure())
         measurer.workers_have_ended = True
         with noticed() as notices:
             measured = asyncio.run(measurer.of([vectors]))
@@ -491,9 +485,8 @@ def test_the_launcher_leaves_the_device_to_the_workers(
 
     job = Job(gm.DiLoCo(), Tuned(), Training(device="toy", workers=1))
     _, (replica,) = job.on_host().build_engine().new_replicas(1)
-    plan = RecipePlan(load_recipe(Path("cluster")), job, RunFolder(tmp_path))
     at_start: list[object] = []
-    with closing(Measurer(plan)) as measurer:
+    with closing(Measurer(job, tmp_path, gm.Measure())) as measurer:
         asyncio.run(measurer.of_start(lambda: at_start.append(evaluated[0][1]())))
         for free_bytes, have_ended in ((30_000, False), (50_000, True)):
             monkeypatch.setattr(Module, "free_bytes", free_bytes)

@@ -31,6 +31,7 @@ from gossamer.core.checks import LOCAL_WORKERS_MAX, check_limit
 from gossamer.core.files.atomic import HOSTS_JSON, PROGRAM_JSON
 from gossamer.core.files.run_files import (
     PROGRAM_MODEL,
+    STORE_FILE,
     WORKER_GLOB,
 )
 from gossamer.core.shell import gossamer_command, print_note
@@ -366,7 +367,7 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Rec
     from gossamer.cluster.changes import MAY_CHANGE, check_changes
     from gossamer.cluster.coordinator.store import peek_state
     from gossamer.deployment import job_of
-    from gossamer.launch.local.recipe_run import STORE_FILE, RecipePlan
+    from gossamer.launch.local.recipe_run import RecipePlan
     from gossamer.launch.local.resuming import clear, first_round, step_offsets
     from gossamer.launch.rollback import set_results_aside
     from gossamer.recipe.validation import prepare

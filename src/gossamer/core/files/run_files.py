@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final
 
 SUMMARY = "summary.json"
+STORE_FILE = "coordinator.sqlite"
 MODEL = "model"
 MODEL_LISTING = ".model-files.json"  # tells the `model/` that a launcher wrote from a user's
 REPORT = "report.html"
@@ -62,7 +63,6 @@ SYNCER_PREFIX = "syncer-"
 ROUND_PREFIX = "round-"
 WORKER_GLOB = f"{WORKER_PREFIX}*"
 SYNCER_GLOB = f"{SYNCER_PREFIX}*"
-STORE_FILE = "coordinator.sqlite"
 
 
 def folders_here(run: Path) -> list[Path]:

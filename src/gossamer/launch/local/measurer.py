@@ -93,9 +93,8 @@ class Measurer:
         def work(engine: Engine) -> dict[str, Any]:
             _, (first,) = engine.new_replicas(1)
             vectors = [(first.parameters, first.buffers, first.counters)]
-            return measure_replicas(engine, vectors * self._job.training.workers, settings)
+            return measure_replicas(engine, vectors * self._job.training.workers, self._settings)
 
-        settings = self._settings
         loop = asyncio.get_running_loop()
         note = "evaluating the initial model; the workers start when that has freed the device"
         try:
@@ -132,9 +131,8 @@ class Measurer:
     def _evaluate(
         self, vectors: Sequence[Vectors], weights: Sequence[float] | None, model: Vectors | None
     ) -> dict[str, Any]:
-        settings = self._settings
         return self.with_engine(
-            lambda engine: measure_replicas(engine, vectors, settings, weights, model)
+            lambda engine: measure_replicas(engine, vectors, self._settings, weights, model)
         )
 
     def close(self) -> None:

@@ -21,14 +21,19 @@ from gossamer.core.checks import LOCAL_WORKERS_MAX, check_limit
 from gossamer.core.files.atomic import PROGRAM_JSON, to_json, write_atomically
 from gossamer.core.files.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.core.files.metrics_file import METRICS, MetricsFile
-from gossamer.core.files.run_files import PROGRAM_MODEL, SUMMARY, SYNCER_GLOB, WORKER_GLOB
+from gossamer.core.files.run_files import (
+    PROGRAM_MODEL,
+    STORE_FILE,
+    SUMMARY,
+    SYNCER_GLOB,
+    WORKER_GLOB,
+)
 from gossamer.core.settings import Settings
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.events import Failed
 from gossamer.launch.local.launcher import launch_here
 from gossamer.launch.local.local_sites import LOG, Work
-from gossamer.launch.local.recipe_run import STORE_FILE
 from gossamer.launch.local.record import LaunchRecord
 from gossamer.launch.local.resources import Needs, On, resources_of
 from gossamer.launch.local.resuming import clear, first_round, step_offsets
