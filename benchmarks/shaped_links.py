@@ -41,10 +41,13 @@ from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.testing.namespaces import HUB_ADDRESS, Hosts, missing, shaped_hosts
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+
+from harnesses.toy_tasks import TinyMLP
 
 WORKERS = 4
 RATIO = 1.78  # all-reduce over training time

@@ -16,17 +16,22 @@ import copy
 import gc
 import json
 import statistics
+import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import torch
 
 from gossamer import Measure, TextTask, Training, simulate
 from gossamer.methods import build_method
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.optimizers.inner import learning_rate_at
 from gossamer.training.task import Prepares, Task
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+
+from harnesses.toy_tasks import TinyMLP
 
 METHODS = ("local_sgd", "diloco", "GlobalM1LocalM2")
 

@@ -29,9 +29,12 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import issue
 from gossamer.methods import DiLoCo
 from gossamer.recipe.loading import load_recipe
-from gossamer.tasks.toy import TinyMLP
 from gossamer.testing.namespaces import HUB_ADDRESS, Hosts, enter_namespace, shaped_hosts
 from gossamer.training.settings import Training
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
+
+from harnesses.toy_tasks import TinyMLP
 
 PORT = 7000
 PR_SET_PDEATHSIG = 1  # of linux/prctl.h

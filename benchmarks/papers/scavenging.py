@@ -29,9 +29,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults, JoinAt, LeaveAt
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
+from harnesses.toy_tasks import TinyMLP
 
 LEARNERS = 4
 PUBLISHED = {0: 1.0, 1: 0.90, 2: 0.83, 4: 0.75, 12: 0.62}  # by the number of those that join

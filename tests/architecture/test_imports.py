@@ -192,7 +192,7 @@ def test_every_package_says_what_it_offers() -> None:
 @pytest.mark.parametrize(
     ("file", "source"),
     [
-        ("training/new.py", "from gossamer.tasks.toy import TinyMLP"),
+        ("training/new.py", "from gossamer.tasks.toy import Vector"),
         ("core/new.py", "from gossamer import simulate"),
         ("cluster/process/new.py", "from ...program.run import Run"),
         ("program/new.py", "from gossamer.sim.clock import VirtualLoop"),

@@ -15,8 +15,6 @@ OWN_OBJECTS = {"self", "cls", "run", "self._run", "self.run"}
 EXCEPTIONS = {
     # PyTorch creates it in the first step, and it only keeps a scheduler from warning.
     ("program/engine/closure.py", "optimizer._opt_called"),
-    # Gossamer's own classes, from other modules.
-    ("sim/clock.py", "handle._callback"),
 }
 _MAY_WRITE = (ast.Attribute, ast.Subscript, ast.AugAssign, ast.Call)  # `match` is slow
 

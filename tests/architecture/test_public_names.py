@@ -43,8 +43,8 @@ def test_processes_without_tensors_do_not_import_torch() -> None:
         "cli.hosts.launch_hosts",  # until it has begun to log in
         "launch.ssh.access",
         "launch.ssh.host.agent",
-        "launch.reaper",
-        "launch.site_session",
+        "launch.processes.reaper",
+        "launch.sites.start",
         "cluster.relay_process",
     )
     code = f"""

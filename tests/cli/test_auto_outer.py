@@ -20,10 +20,10 @@ from gossamer.outer.rule import outer_rule, outer_values_in
 from gossamer.recipe.loading import load_recipe, variant, with_changes
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.measure.rising_loss import overshoot_warning
-from gossamer.tasks.toy import Quadratic, TinyMLP
 from harnesses.command_line import Outcome
 from harnesses.joining import coordinator, own_worker
 from harnesses.notices import noticed
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 AUTO = gm.DiLoCo(inner_steps=2, outer="auto")
 RECIPE = """

@@ -21,8 +21,8 @@ FITS = ((1.69, 406.4, 0.34, 410.7, 0.28), (1.8172, 482.01, 0.3478, 2085.43, 0.36
 
 @pytest.fixture(autouse=True)
 def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("plan", "plan_network"):
-        monkeypatch.setattr(f"gossamer.cli.{module}.cores_to_fork_on", lambda: 1)
+    for module in ("command", "network"):
+        monkeypatch.setattr(f"gossamer.cli.plan.{module}.cores_to_fork_on", lambda: 1)
 
 
 def by_bisection(ratio: float, size: float, tokens: float) -> list[float]:

@@ -21,8 +21,8 @@ DETAILED += (*["--site=8xH100"] * 4, "--set=step_time=1s", "--method=recommended
 
 @pytest.fixture(autouse=True)
 def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("plan", "plan_network"):
-        monkeypatch.setattr(f"gossamer.cli.{module}.cores_to_fork_on", lambda: 1)
+    for module in ("command", "network"):
+        monkeypatch.setattr(f"gossamer.cli.plan.{module}.cores_to_fork_on", lambda: 1)
 
 
 def test_the_answer_is_short_and_ends_with_the_launch(gossamer: Any) -> None:

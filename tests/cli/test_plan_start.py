@@ -33,8 +33,8 @@ def train_step(batch):
 
 @pytest.fixture(autouse=True)
 def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("plan", "plan_network"):
-        monkeypatch.setattr(f"gossamer.cli.{module}.cores_to_fork_on", lambda: 1)
+    for module in ("command", "network"):
+        monkeypatch.setattr(f"gossamer.cli.plan.{module}.cores_to_fork_on", lambda: 1)
 
 
 @pytest.mark.standard

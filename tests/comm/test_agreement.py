@@ -16,9 +16,9 @@ from gossamer.methods import DiLoCo
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from harnesses.damage import DAMAGES, damaging
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 CONTRIBUTIONS, RESULTS, VOTES = 0, 1, 2  # phases of an all-reduce
 Spoil = Callable[[int, Tag], float]  # receiver, tag: what is added to the payload

@@ -21,9 +21,9 @@ from gossamer.errors import CollectiveFailed, NonFiniteError, PayloadCorrupt
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.network.links import Network
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training import layout
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 
 def gaussian(*shape: int) -> Tensor:

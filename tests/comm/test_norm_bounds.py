@@ -21,8 +21,8 @@ from gossamer.methods import SGP, AnytimeSGD, DecoupledDiLoCo, DiLoCo, Method, M
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 SIZE = 3000
 

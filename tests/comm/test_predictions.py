@@ -12,10 +12,10 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.divergence import js_distance
 from gossamer.comm.predictions import group_js_distance
 from gossamer.runtime.context import WorkerContext
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.forward_passes import log_probabilities
 from harnesses.damage import DAMAGES, Damage, damaging
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 
 class Given(TinyMLP):

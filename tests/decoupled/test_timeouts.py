@@ -9,10 +9,10 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Hang, Outage
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import Quadratic
 from gossamer.training.settings import Training
 from harnesses.decoupled_runs import QUIET
 from harnesses.slow_sites import H, Link, run_sites
+from harnesses.toy_tasks import Quadratic
 
 FAST, FAR = Link(), Link(latency_s=1.2)
 FREQUENT = {"merge_every": "auto", "outer": "auto"}

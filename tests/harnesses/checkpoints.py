@@ -8,9 +8,9 @@ from gossamer.comm.context import MethodState
 from gossamer.core.files.checkpoint_folders import LOCK
 from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.methods import build_method
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 RUN = "1" * 32
 JOB = Job(build_method("diloco", {"inner_steps": 2}), TinyMLP(num_hidden=4), Training(workers=2))

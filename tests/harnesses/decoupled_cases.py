@@ -23,11 +23,11 @@ from gossamer.sim.faults.settings import (
 )
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_runs import total
 from harnesses.draws import Draw
+from harnesses.toy_tasks import TinyMLP
 
 ROUNDS = 8
 FREQUENT_MERGES = {"merge_every": "auto", "outer_learning_rate": 1.0, "outer_momentum": 0.0}

@@ -8,8 +8,8 @@ from gossamer.methods import Method
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 QUIET = Measure(every=0)
 FAST = Network(bandwidth="10Gbit/s", latency="1ms")

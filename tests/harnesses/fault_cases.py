@@ -31,10 +31,10 @@ from gossamer.sim.faults.settings import (
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network, PairLink, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic
 from gossamer.training.settings import Training
 from harnesses.damage import FAULTS, faulty_from
 from harnesses.draws import Draw
+from harnesses.toy_tasks import Quadratic
 
 INNER_STEPS, STEP_S, SLOWEST = 2, 1.0, 3.0
 DEADLINES_PER_FAULT = 4

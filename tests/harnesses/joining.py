@@ -20,8 +20,8 @@ from gossamer.cluster.process.syncers.user_syncer import UserSyncerJob, UserSync
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.methods import Method
 from gossamer.runtime.membership.spec import SharedSettings
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 PATIENCE_S = 240.0
 

@@ -67,7 +67,6 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.membership.protocol import Entry, ProgressReport
 from gossamer.runtime.membership.spec import KEEPALIVE_S, SharedSettings
 from gossamer.runtime.transfer.donor import digest
-from gossamer.tasks.toy import TinyMLP
 from gossamer.testing.namespaces import enter_namespace
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
@@ -75,6 +74,7 @@ from gossamer.training.settings import Training
 sys.path.append(str(Path(__file__).parents[1]))  # as a program it has only its own folder
 
 from harnesses.damage import DAMAGES, damaging, faulty_from, first_attempt_of
+from harnesses.toy_tasks import TinyMLP
 
 gossamer.cluster.process.base.LONG_VECTOR = (
     1000  # so that arithmetic goes beside the network here too

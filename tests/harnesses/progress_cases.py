@@ -23,11 +23,11 @@ from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, Hang, Join
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network, PairLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_cases import FREQUENT_MERGES
 from harnesses.draws import Draw
+from harnesses.toy_tasks import TinyMLP
 
 INNER_STEPS, STEP_S = 4, 1.0
 ROUND_S = INNER_STEPS * STEP_S

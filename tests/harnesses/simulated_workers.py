@@ -28,10 +28,10 @@ from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.network.links import Network
 from gossamer.sim.run_state import SimulationSettings
 from gossamer.sim.world import Simulation
-from gossamer.tasks.toy import Quadratic
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
+from harnesses.toy_tasks import Quadratic
 
 type Work[T] = Callable[[Context, Round], Coroutine[Any, Any, T]]
 

@@ -115,7 +115,7 @@ def _import_all() -> None:
     from gossamer.core.process.gc_tuning import YOUNG_MAX
     from gossamer.methods import DiLoCo
     from gossamer.tasks.text import TextTask
-    from gossamer.tasks.toy import TinyMLP
+    from gossamer.tasks.toy import PureNoise
     from gossamer.training.settings import Training
 
     left_out = "gossamer.__main__", "gossamer.integrations", "gossamer.comm.codec.loops"
@@ -124,7 +124,7 @@ def _import_all() -> None:
             importlib.import_module(module.name)
     spare_deepspeed_import()
     torch.set_num_threads(1)
-    engine = Job(DiLoCo(), TinyMLP(), Training(workers=1, rounds=1)).build_engine()
+    engine = Job(DiLoCo(), PureNoise(), Training(workers=1, rounds=1)).build_engine()
     engine.train(engine.new_replicas(1)[1][0], 1)
     TextTask().read()  # both are kept, and take a quarter of a second in each process otherwise
     gossamer.cli.parser()

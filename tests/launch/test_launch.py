@@ -41,10 +41,10 @@ from gossamer.report.cluster_view import ClusterView, has_trouble
 from gossamer.report.reading.history import read_runs
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.membership.protocol import Status, Trouble, WorkerStatus
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.launching import PATIENCE_S, rounds_done
 from harnesses.polling import wait_for
+from harnesses.toy_tasks import TinyMLP
 
 
 def recipe_of(**sections: Any) -> Recipe:

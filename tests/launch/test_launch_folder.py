@@ -25,9 +25,9 @@ from gossamer.notices import Channel
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.membership.protocol import Status
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.recipes import RECIPE
+from harnesses.toy_tasks import TinyMLP
 
 
 def launch(*arguments: str) -> int:

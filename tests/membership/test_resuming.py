@@ -31,8 +31,8 @@ from gossamer.runtime.membership.views import status_of
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import Quadratic
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import Quadratic
 
 RUN = "0" * 32
 ANYONE = FoundingSettings(min_workers=1, start_timeout=0)

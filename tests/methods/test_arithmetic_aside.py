@@ -13,8 +13,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from gossamer.methods import METHODS
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 LONG = 100  # values: more than any counters, and fewer than the model's weights
 FRAGMENTS = {"fragments": 2, "due_steps": 1}

@@ -17,10 +17,10 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Outage
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from harnesses.tiers import by_tier, scheduled
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)

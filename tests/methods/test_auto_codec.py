@@ -12,7 +12,7 @@ from gossamer.methods.auto_outer import resolve_outer
 from gossamer.recipe.loading import load_recipe, split_method, variant, with_changes
 from gossamer.runtime.performance.costs import ModelSize
 from gossamer.runtime.performance.remedies import Load, cycle_bytes, for_merges, traffic_line
-from gossamer.tasks.toy import TinyMLP
+from harnesses.toy_tasks import TinyMLP
 
 LARGE = ModelSize(numel=10**9, num_bytes=4e9)
 

@@ -16,9 +16,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 ALONE = ("anytime_sgd", "mu2_sgd", "storm")
 AGREEING = (

@@ -14,9 +14,9 @@ from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 ADAMW = Training(learning_rate=0.02, schedule="constant", clip_norm=0, weight_decay=0.1)
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)

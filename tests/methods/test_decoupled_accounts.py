@@ -10,10 +10,10 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Outage
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from harnesses.accounts import AccountedDiLoCo, Life, MergedShare
 from harnesses.decoupled_cases import random_case, with_default_rule, with_rare_checkpoints
 from harnesses.tiers import by_tier, scheduled
+from harnesses.toy_tasks import TinyMLP
 
 
 @pytest.mark.extended

@@ -20,11 +20,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Outage
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_runs import mean, run, total
 from harnesses.listeners import Warnings
+from harnesses.toy_tasks import TinyMLP
 
 STEADY = Timing(step_time=1.0)
 H, M = 6, 3

@@ -13,10 +13,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 MLP = TinyMLP(dtype=torch.float64)

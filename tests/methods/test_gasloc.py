@@ -19,11 +19,12 @@ from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
+from gossamer.tasks.toy import PureNoise, Vector
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
 from harnesses.simulated_workers import run_workers
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)
 CONSTANT = Training(learning_rate=0.02, schedule="constant", clip_norm=0, weight_decay=0)

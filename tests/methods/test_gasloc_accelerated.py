@@ -13,9 +13,10 @@ from gossamer.errors import ConfigError
 from gossamer.methods import DSGD, AcceleratedGASLoC, DiLoCo, FactoredGossip, LocalSGD, Method
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic, TinyMLP, Vector
+from gossamer.tasks.toy import Vector
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 ADAMW = Training(learning_rate=0.02, clip_norm=0)

@@ -16,9 +16,10 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage, Partition, SlowPhase
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
+from gossamer.tasks.toy import PureNoise, Vector
 from gossamer.training.settings import Training
 from harnesses.tiers import by_tier, scheduled
+from harnesses.toy_tasks import TinyMLP
 
 LR = 0.1
 SGD = Training(optimizer="sgd", learning_rate=LR, schedule="constant", clip_norm=0, weight_decay=0)

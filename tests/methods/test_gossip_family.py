@@ -14,9 +14,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Partition
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.stops import assert_same, stopped_again_and_again
+from harnesses.toy_tasks import TinyMLP
 
 METHODS: list[Method] = [
     NoLoCo(inner_steps=3),

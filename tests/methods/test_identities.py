@@ -14,9 +14,10 @@ from gossamer.methods import DataParallel, DiLoCo, FactoredGossip, LocalSGD, Met
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.settings import Training
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 QUIET = Measure(every=0)
 

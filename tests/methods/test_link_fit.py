@@ -21,10 +21,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, JoinAt, SlowPhase
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, Quadratic
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.settings import Training
 from harnesses.stops import assert_same, stopped_again_and_again
 from harnesses.thread_sites import train_sites
+from harnesses.toy_tasks import Quadratic
 
 PRESETS = ("factored_gossip-auto", "gasloc-auto")
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)

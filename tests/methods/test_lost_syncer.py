@@ -15,12 +15,12 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
 from gossamer.sim.network.links import Network, PairLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.listeners import Warnings
 from harnesses.progress_cases import LONG_DEADLINE_S, ProgressCase
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 WORKERS = 2
 CRASH_S = 25.5

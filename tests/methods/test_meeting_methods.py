@@ -19,10 +19,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.settings import Training
 from harnesses.simulated_workers import run_workers
 from harnesses.tiers import by_tier, scheduled
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 LR = 0.1
 SGD = Training(optimizer="sgd", learning_rate=LR, schedule="constant", clip_norm=0, weight_decay=0)

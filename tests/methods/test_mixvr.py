@@ -22,12 +22,12 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Partition
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 THEORY: dict[str, Any] = {"schedule": "theory"}
 CONSTANT: dict[str, Any] = {"schedule": "constant", "momentum": 0.8, "gamma": 0.7}

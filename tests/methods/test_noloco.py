@@ -20,9 +20,10 @@ from gossamer.methods import FactoredGossip, Method, NoLoCo
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.settings import Training
 from harnesses.tiers import by_tier, scheduled
+from harnesses.toy_tasks import TinyMLP
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 NOISE = PureNoise(30, dtype=torch.float64)

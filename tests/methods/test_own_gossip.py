@@ -17,11 +17,11 @@ from gossamer.comm.context import Round
 from gossamer.comm.mixing.matchings import random_matching
 from gossamer.methods import METHODS
 from gossamer.sim.faults.settings import BrokenPath, CrashAt
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
 from harnesses.joining import PATIENCE_S, coordinator, own_worker
 from harnesses.listeners import Warnings
 from harnesses.notices import noticed
+from harnesses.toy_tasks import TinyMLP
 from harnesses.written_commands import ROOT
 
 SEED = 3

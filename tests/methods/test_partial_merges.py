@@ -20,11 +20,12 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.network.letters import SimLetters
 from gossamer.sim.network.settings import WorkerLink
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import PureNoise, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_runs import QUIET, mean, total
 from harnesses.stops import assert_same, interrupted
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 pytestmark = pytest.mark.extended
 

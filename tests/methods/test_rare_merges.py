@@ -14,10 +14,10 @@ from gossamer.decoupled.merging.outer_step import IntervalRule, MergeKind, Occas
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.outer.rule import OuterValues
 from gossamer.outer.zero_pages import lazy_zeros_like
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.scaling.step_factor import Scaling
 from harnesses.decoupled_runs import run
+from harnesses.toy_tasks import TinyMLP
 
 DIVIDED = IntervalRule(0.5, lowers_inner_rate=True)
 EARLY = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=True).through_syncer(4)

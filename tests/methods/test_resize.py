@@ -15,8 +15,8 @@ from gossamer.sim.disks import Disk, DiskClock, SaveRounds
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 SAVED, ROUNDS = 1, 4
 VARIANTS: list[tuple[str, dict[str, Any]]] = [

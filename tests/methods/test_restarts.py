@@ -19,12 +19,12 @@ from gossamer.runtime.transfer.syncer_link import SyncerLink
 from gossamer.sim.disks import SimUpdateStore
 from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, total
 from harnesses.log_cases import checking_bits, run_log_case
 from harnesses.spread_cases import delayed_owners, spread_case
 from harnesses.stops import assert_same, interrupted
 from harnesses.tiers import by_tier
+from harnesses.toy_tasks import TinyMLP
 from harnesses.written_commands import ROOT
 
 pytestmark = pytest.mark.extended

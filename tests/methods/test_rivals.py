@@ -33,10 +33,10 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from harnesses.stops import assert_same, stopped_again_and_again
+from harnesses.toy_tasks import TinyMLP
 
 LR = 0.05
 OWN = Training(learning_rate=LR, schedule="constant")

@@ -14,8 +14,9 @@ from gossamer.methods.rivals.slowmo import SlowMoState
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 ADAMW = Training(learning_rate=0.02, clip_norm=0, schedule="constant")

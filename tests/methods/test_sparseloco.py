@@ -19,8 +19,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 NOISE = PureNoise(256, dtype=torch.float64)

@@ -17,11 +17,11 @@ from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import REPLAYED_UPDATES, GlobalWeights
 from gossamer.sim.faults.settings import CrashAt, JoinAt, Outage
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import gather
 from harnesses.decoupled_runs import QUIET, total
 from harnesses.log_cases import checking_bits
 from harnesses.stops import assert_same, interrupted
+from harnesses.toy_tasks import TinyMLP
 
 pytestmark = pytest.mark.extended
 

@@ -8,7 +8,7 @@ import gossamer as gm
 from gossamer.decoupled.messages import TokensTrained
 from gossamer.decoupled.token_budget import Tally
 from gossamer.sim.listener import NullListener
-from gossamer.tasks.toy import Quadratic
+from harnesses.toy_tasks import Quadratic
 
 
 def test_totals_grow_with_the_learners_and_not_with_their_square() -> None:

@@ -14,10 +14,10 @@ from gossamer.decoupled.anchored_average import final_model
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.runtime.ending.final_average import average_replicas
 from gossamer.sim.faults.settings import Faults, SlowPhase
-from gossamer.tasks.toy import TinyMLP
 from harnesses.final_models import CASES, Case, learner
 from harnesses.goodput_cases import LoadedLinks
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)

@@ -14,12 +14,12 @@ import gossamer as gm
 from gossamer.core.seeding import derive_seed
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods import Method
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.optimizers.inner import learning_rate_at
 from gossamer.training.settings import Training
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 ROUNDS = 3
 RATE = 0.05

@@ -23,12 +23,12 @@ from gossamer.lab.replay.conductor import Replay
 from gossamer.lab.replay.tapes import read_tapes
 from gossamer.program.engine.engine import UserEngine
 from gossamer.program.engine.handoff import EndOfPart
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.coordinators import running
 from harnesses.engines import engine_of
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 SIZE = 300
 FIRST, SECOND = [slice(0, SIZE)], [slice(SIZE, 2 * SIZE)]

@@ -32,13 +32,13 @@ from gossamer.program.state.optimizer import UserOptimizer
 from gossamer.runtime.membership.protocol import Report
 from gossamer.runtime.membership.state_machine import Membership
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.engines import engine_of
 from harnesses.joining import PATIENCE_S, coordinator, own_worker, train
 from harnesses.notices import noticed
 from harnesses.polling import wait_until
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "own_loop.py"
 

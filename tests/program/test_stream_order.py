@@ -77,5 +77,4 @@ def test_the_loop_waits_for_the_device_twice_in_a_round(ranks: int, tmp_path: Pa
         assert not rank.races, "\n".join(rank.races)
         assert rank.updates > 1 and rank.waits_by_round()
         for waits, num_rounds in rank.waits_by_round():
-            own = [at for at in waits if "join.evaluation" not in at]
-            assert len(own) <= 2 * num_rounds, "\n".join(waits)
+            assert len(waits) <= 2 * num_rounds, "\n".join(waits)

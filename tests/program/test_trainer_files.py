@@ -10,8 +10,8 @@ from gossamer.cluster.process.needs import ProgramSizes, worker_needs
 from gossamer.integrations.hugging_face.output_folder import hugging_face_files
 from gossamer.integrations.lightning.checkpoints import lightning_files
 from gossamer.methods import build_method
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 
 @pytest.mark.parametrize(

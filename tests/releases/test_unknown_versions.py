@@ -18,8 +18,8 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.record.journal import Journal
 from gossamer.cluster.record.tape import Tape
 from gossamer.errors import UnknownVersion
-from gossamer.tasks.toy import TinyMLP
 from harnesses.notices import Notices
+from harnesses.toy_tasks import TinyMLP
 
 RECIPE = """
 [task]

@@ -33,9 +33,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, JoinAt, LeaveAt, Partition
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import MUON_MOMENTUM, Training
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 WORKERS, ROUNDS, INNER_STEPS = 3, 5, 2
 # Each way in which workers exchange vectors.

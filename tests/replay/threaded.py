@@ -20,8 +20,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 
 class Racing(LocalSGD):

@@ -30,10 +30,10 @@ from gossamer.sim.network.messages import SimMessages
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
 from gossamer.sim.world import Simulation
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 
 def tensors_in(*values: Any) -> list[Tensor]:

@@ -16,9 +16,9 @@ from gossamer.errors import ConfigError
 from gossamer.runtime.identity.description import SETTINGS, VALUES, check_model, describe
 from gossamer.runtime.identity.weights import totals_of
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.model.buffers import BufferLayout
+from harnesses.toy_tasks import TinyMLP
 
 
 def about(model: nn.Module) -> Any:

@@ -12,9 +12,9 @@ import gossamer as gm
 from gossamer.decoupled.messages import Weights
 from gossamer.runtime.transfer.fetch import tensor_pieces
 from gossamer.runtime.transfer.shared_start import share_start
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 SIZES = [slot.end - slot.offset for slot in ParameterLayout.of(TinyMLP().build()).slots]
 HEADER_BYTES = 8 * len(Weights(step=0, version=0).header())

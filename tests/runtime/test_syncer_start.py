@@ -11,7 +11,7 @@ from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.methods import RECOMMENDED
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
+from harnesses.toy_tasks import TinyMLP
 
 pytestmark = pytest.mark.extended
 

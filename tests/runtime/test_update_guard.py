@@ -19,10 +19,10 @@ from gossamer.runtime.guard.updates import UpdateGuard, distance
 from gossamer.sim.faults import CrashAt, Faults, WildUpdate
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic
 from gossamer.training.layout import BLOCK_VALUES, ParameterLayout
 from gossamer.training.replica import Replica
 from harnesses.shard_groups import shard_groups, sharded
+from harnesses.toy_tasks import Quadratic
 
 H, ROUNDS = 10, 10
 SYSTEMS = ("diloco", "factored_gossip", "gasloc", "decoupled_diloco", "local_mixvr")

@@ -32,9 +32,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
-from gossamer.tasks.toy import TinyMLP
 from harnesses.damage import DAMAGES, Damage, damaging, first_attempt_of
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 FAULTY = 2
 

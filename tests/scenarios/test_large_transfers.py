@@ -16,12 +16,12 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, StuckTraining
 from gossamer.sim.network.links import Network, PairLink, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic
 from harnesses.listeners import Warnings
 from harnesses.processes import Cluster
 from harnesses.programs import make_job
 from harnesses.scenario_runs import RUN
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import Quadratic
 
 pytestmark = pytest.mark.extended
 

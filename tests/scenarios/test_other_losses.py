@@ -22,13 +22,13 @@ from gossamer.runtime.membership.state_machine import Membership
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, SlowPhase
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from harnesses.damage import DAMAGES, FAULTS, damaging, faulty_from, first_attempt_of
 from harnesses.fault_cases import FaultCase, FaultyPeer
 from harnesses.processes import SHORT_DEADLINE_S, Cluster
 from harnesses.programs import make_job
 from harnesses.scenario_runs import DEADLINE_S, ROUND_S, RUN, simulated
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 Start = Callable[..., Cluster]
 NOBODY_HAS_IT = "none of workers 0, 1, 2 has a checkpoint"

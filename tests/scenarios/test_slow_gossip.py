@@ -23,9 +23,9 @@ from gossamer.sim.faults.settings import (
 )
 from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic
 from harnesses.listeners import Warnings
 from harnesses.stops import assert_same, stopped_again_and_again
+from harnesses.toy_tasks import Quadratic
 
 DEADLINE_S, ROUND_S, FOR_EVER = 8.0, 4.0, 1e6
 METHODS: dict[str, dict[str, Any]] = {

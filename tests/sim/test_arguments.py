@@ -17,9 +17,9 @@ from gossamer.methods.base import Method
 from gossamer.report.tables import table_cells
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 
 def run(**given: Any) -> SimulationResult:

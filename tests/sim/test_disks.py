@@ -20,9 +20,9 @@ from gossamer.sim.disks import (
 )
 from gossamer.sim.faults.settings import CrashAt
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, total
 from harnesses.stops import assert_same, interrupted
+from harnesses.toy_tasks import TinyMLP
 
 GB = 1e9
 WEIGHTS_GB = 4  # of a billion parameters

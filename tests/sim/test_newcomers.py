@@ -18,11 +18,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, JoinAt, LeaveAt
 from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_cases import random_case, with_newcomers
 from harnesses.decoupled_runs import while_training
+from harnesses.toy_tasks import TinyMLP
 
 H, M = 4, 4
 BATCH = 16  # the task's

@@ -41,11 +41,11 @@ from gossamer.sim.faults.settings import (
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import Training
 from harnesses import stops
 from harnesses.stops import assert_same, stopped_again_and_again
 from harnesses.tiers import by_tier
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 METHODS: list[Method] = [
     DataParallel(inner_steps=3),

@@ -17,10 +17,10 @@ from gossamer.sim.faults.settings import CrashAt, Faults, Hang
 from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses import stops
 from harnesses.accounts import AccountedDiLoCo
+from harnesses.toy_tasks import TinyMLP
 
 H, M, ROUNDS = 4, 4, 7
 BATCH = 16  # the task's

@@ -11,7 +11,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
+from harnesses.toy_tasks import TinyMLP
 
 H, ROUNDS = 4, 10
 

@@ -9,9 +9,9 @@ from gossamer.errors import GossamerError
 from gossamer.methods import build_method
 from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import SimulationResult, simulate, simulate_together
-from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import Training
 from gossamer.training.stacked import StackedModel
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 
 def run(name: str, *, rate: float = 0.01, **given: Any) -> dict[str, Any]:

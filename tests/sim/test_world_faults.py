@@ -38,9 +38,10 @@ from gossamer.sim.faults.settings import (
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.settings import Training
 from harnesses.tiers import by_tier
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 # One transfer of the model takes about as long as a round of training.

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,10 +17,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.text import TextTask
-from gossamer.tasks.toy import PureNoise, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.settings import Training
 from harnesses.closed_forms import matching_matrix
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import TinyMLP
 
 pytestmark = pytest.mark.extended
 
@@ -208,7 +210,7 @@ import torch; torch.set_num_threads(1)
 from gossamer.methods import FactoredGossip
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
+from harnesses.toy_tasks import TinyMLP
 s = simulate(method=FactoredGossip(inner_steps=3, mix1="pair"), task=TinyMLP(), workers=5, rounds=4,
              seed={seed}, network=Network(latency="20ms", failure_probability=0.1)).summary
 print(s["trace_hash"], s["parameters_sha256"])
@@ -219,7 +221,7 @@ print(s["trace_hash"], s["parameters_sha256"])
 def test_same_seed_same_bits_in_another_process_and_under_another_hash_seed(capsys):
     other = "1" if os.environ.get("PYTHONHASHSEED") == "77" else "77"
     there = subprocess.run(
-        [sys.executable, "-c", SCRIPT.format(seed=3)],
+        [sys.executable, "-c", SCRIPT.format(seed=3)], cwd=Path(__file__).parents[1],
         env={**os.environ, "PYTHONHASHSEED": other}, capture_output=True, text=True, check=True,
     ).stdout.split()  # fmt: skip
 

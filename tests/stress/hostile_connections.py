@@ -34,8 +34,11 @@ from gossamer.core.tensors.host_memory import return_freed_memory
 from gossamer.methods import build_method
 from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from harnesses.toy_tasks import TinyMLP
 
 FORK = multiprocessing.get_context("fork")  # torch is imported once
 WORKERS = 3

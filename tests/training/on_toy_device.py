@@ -68,7 +68,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.convex import HardConvex, LogisticRegression
 from gossamer.tasks.images import ImageTask
 from gossamer.tasks.text import TextTask
-from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training import devices
 from gossamer.training.batches import each_tensor, moved
 from gossamer.training.device_room import OF_RANK, DeviceRoom, slices_on
@@ -85,6 +85,7 @@ from harnesses.polling import wait_until
 from harnesses.shard_groups import shard_groups, sharded
 from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
 from harnesses.tiers import scheduled
+from harnesses.toy_tasks import Quadratic, TinyMLP
 from harnesses.turns import (
     FIRST,
     SECOND,

@@ -22,10 +22,10 @@ from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.text import TextTask
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.batched import BatchedEngine
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 CRASH = Faults(crashes=(CrashAt(worker=1, start=0.9, return_after=1.0),))
 SETTINGS = {

@@ -19,7 +19,6 @@ from gossamer.runtime.memory import activation_bytes, plan_memory
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.text import TextTask
-from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training import devices
 from gossamer.training.batches import cut, each_tensor, moved
 from gossamer.training.devices import auto_note, device_thread, find_device
@@ -27,6 +26,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.optimizers.inner import hidden_matrices
 from gossamer.training.settings import Training
 from harnesses.tiers import tier_of
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 TESTS = Path(__file__).parents[1]
 

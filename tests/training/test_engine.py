@@ -20,11 +20,11 @@ from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.text import TextTask
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 AT_THE_END = Measure(every=0)
 

@@ -16,13 +16,14 @@ from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults, SlowPhase
-from gossamer.tasks.toy import Quadratic, TinyMLP, Vector
+from gossamer.tasks.toy import Vector
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 from harnesses import engines
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 
 class Noisy:

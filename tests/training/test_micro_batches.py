@@ -13,9 +13,9 @@ from gossamer.runtime.measure import replicas
 from gossamer.runtime.measure.sensitivity import sensitivity_of
 from gossamer.runtime.measure.settings import Measure
 from gossamer.tasks.images import ImageTask
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.forward_passes import POSITIONS_MAX, check_parts
+from harnesses.toy_tasks import TinyMLP
 
 
 def text() -> gm.TextTask:

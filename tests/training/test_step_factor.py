@@ -9,7 +9,6 @@ from torch import nn
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.optimizers.inner import InnerOptimizer
 from gossamer.training.scaling.rate_limits import safe_rate, safe_rate_of_tables
@@ -17,6 +16,7 @@ from gossamer.training.scaling.step_factor import Scaling, ScalingRule
 from gossamer.training.scaling.step_plan import StepPlan
 from gossamer.training.settings import Training
 from harnesses.decoupled_runs import run
+from harnesses.toy_tasks import TinyMLP
 
 RATE = 1e-6
 METHOD = {"inner_steps": 8, "step_factor": "auto", "merge_every": "auto", "outer": "auto"}

@@ -21,10 +21,10 @@ from gossamer.comm.state import check_state
 from gossamer.tasks.causal_lm import CausalLMTask, find_decoder
 from gossamer.tasks.data.tokenizer import shipped_tokenizer
 from gossamer.tasks.models.adapters import LoRA
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training import trial_export
 from gossamer.training.settings import Training
 from harnesses.joining import coordinator
+from harnesses.toy_tasks import TinyMLP
 
 METHOD = gm.LocalSGD(inner_steps=1)
 REFUSAL = "a trial of Misnamed.export has failed with KeyError: 'weights'"

@@ -14,9 +14,9 @@ from gossamer.decoupled.messages import Weights, send
 from gossamer.errors import TimedOut
 from gossamer.runtime.ending.model_agreement import FinalUpdates
 from gossamer.runtime.transfer.fetch import Fetcher, serve
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import gather
 from harnesses.simulated_workers import run_workers
+from harnesses.toy_tasks import TinyMLP
 
 METHOD = gm.DecoupledDiLoCo(inner_steps=2, fragments=2)
 TIMEOUT_S, SERVES_S = 1.0, 30.0

@@ -8,7 +8,7 @@ import torch
 import gossamer as gm
 from gossamer.methods import RECOMMENDED
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
+from harnesses.toy_tasks import TinyMLP
 
 pytestmark = pytest.mark.extended
 

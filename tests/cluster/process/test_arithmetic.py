@@ -21,10 +21,10 @@ from gossamer.comm.context import Context, MethodState
 from gossamer.core.tensors.host_memory import return_unused_memory, returned_memory
 from gossamer.methods import LocalSGD
 from gossamer.runtime.membership.spec import SharedSettings
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.coordinators import running
 from harnesses.processes import SHORT_DEADLINE_S
+from harnesses.toy_tasks import TinyMLP
 
 PATIENCE_S = 60.0
 

@@ -22,9 +22,9 @@ from gossamer.cluster.process import base
 from gossamer.cluster.process.saving import saver
 from gossamer.core.files import checkpoint_folders
 from gossamer.errors import Interrupted
-from gossamer.tasks.toy import TinyMLP
 from harnesses.checkpoints import trained
 from harnesses.joining import PATIENCE_S, Seen, coordinator, train
+from harnesses.toy_tasks import TinyMLP
 
 
 class Worker:

@@ -40,12 +40,12 @@ from gossamer.methods import build_method
 from gossamer.methods.base import MethodState
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.membership.protocol import CheckpointPlan
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from harnesses.notices import Notices
 from harnesses.processes import Cluster
+from harnesses.toy_tasks import TinyMLP
 
 
 @contextmanager

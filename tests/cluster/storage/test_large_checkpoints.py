@@ -19,11 +19,11 @@ from gossamer.core.files.checkpoint_folders import STATE, Damaged, read_sealed, 
 from gossamer.core.files.stored_tensors import StoredTensors
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.methods import build_method
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from harnesses.checkpoints import RUN, bytes_read, damage
 from harnesses.notices import Notices
+from harnesses.toy_tasks import TinyMLP
 
 JOB = Job(build_method("diloco", {"inner_steps": 2}), TinyMLP(num_hidden=4000), Training(workers=2))
 FILE = WorkerCheckpoints.file

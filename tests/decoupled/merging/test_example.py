@@ -10,10 +10,10 @@ from torch.nn.utils import parameters_to_vector
 
 import gossamer as gm
 from gossamer.decoupled.merging.relearning import Relearning
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.optimizers.inner import learning_rate_at
 from gossamer.training.scaling.rate_limits import safe_rate
 from harnesses.decoupled_runs import QUIET
+from harnesses.toy_tasks import TinyMLP
 
 pytestmark = pytest.mark.extended
 

@@ -13,8 +13,8 @@ from gossamer.decoupled.merging.rounding import Rounding
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import parse_method
-from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, run
+from harnesses.toy_tasks import TinyMLP
 
 PACKAGE = Path(gm.__file__).parent
 PARTIAL = Occasion(steps=13), MergeFacts(form=PartialFormat(32, 16))

@@ -12,8 +12,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import Listener
 from gossamer.sim.simulate import simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.toy_tasks import TinyMLP
 
 
 def verdicts(method: Method, crash: CrashAt, weights: Any = "equal") -> list[str]:

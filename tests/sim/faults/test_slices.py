@@ -12,9 +12,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.chaos import YEAR_S, Chaos, Stops
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
+from harnesses.toy_tasks import TinyMLP
 
 S = 1_000_000_000
 BATCH, SLICES, M, ROUNDS, H = 16, 4, 2, 6, 8

@@ -544,6 +544,7 @@ def stored_counters(document: Mapping[str, Any], blank: MethodState) -> set[str]
 def restored_state[S: MethodState](
     path: Path, blank: S, tensors: dict[str, Tensor], document: dict[str, Any]
 ) -> S:
+    """Return a method's state of the type of `blank`, from a checkpoint of any release."""
     scalars, tensors = open_state(document, blank, document["state"], tensors)
     try:
         return with_tensors(type(blank), tensors, scalars)

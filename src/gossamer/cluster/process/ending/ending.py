@@ -99,7 +99,7 @@ class Ending:
 
         Args:
             training_failure: why `gossamer.runtime.worker` has found the training spoilt; with the
-                default method, mostly that merges have stopped (`learners.merge_watch`).
+                default method, mostly that merges have stopped (`MergeWatch`).
             commit: ends the worker's training for good. Until then, `OutOfSync` lets it join again.
         """
         self._training_failure = training_failure

@@ -8,8 +8,8 @@ import gossamer as gm
 from gossamer.cluster.job import Job
 from gossamer.core.introspection import implements
 from gossamer.tasks.text import TextTask
-from gossamer.tasks.toy import TinyMLP
 from gossamer.training.task import Prepares
+from harnesses.toy_tasks import TinyMLP
 
 
 class Wrapper:
