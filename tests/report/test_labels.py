@@ -18,7 +18,6 @@ from gossamer import cli
 from gossamer.cli.processes import log_with_times
 from gossamer.cli.report import picture_of
 from gossamer.core.shell import print_note
-from gossamer.core.terminal import PlainConsole
 from gossamer.report import progress
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.comparison import entries_of
@@ -26,6 +25,7 @@ from gossamer.report.drawing.page import Page
 from gossamer.report.progress import Display
 from gossamer.report.reading.records import Record, read_records, table_rows
 from gossamer.report.tables import table_cells
+from gossamer.report.terminal import PlainConsole
 
 Gossamer = Callable[..., Any]
 

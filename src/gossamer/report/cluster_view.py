@@ -11,10 +11,10 @@ from rich.text import Text
 
 from gossamer.core.metrics import GOODPUT_MEANING
 from gossamer.core.shell import printable
-from gossamer.core.terminal import PlainConsole
 from gossamer.core.units import format_bytes, format_duration
 from gossamer.report.site_tables import pooled_line, trouble_lines
 from gossamer.report.tables import plain_table
+from gossamer.report.terminal import PlainConsole
 
 Status = Mapping[str, Any]  # the coordinator's status, as JSON
 STYLES = {"running": "green", "joining": "yellow", "waiting": "yellow", "lost": "red"}

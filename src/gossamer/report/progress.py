@@ -23,9 +23,9 @@ from rich.table import Column
 from rich.text import Text
 
 from gossamer.core.shell import printable
-from gossamer.core.terminal import PlainConsole
 from gossamer.core.units import format_duration
 from gossamer.notices import notify
+from gossamer.report.terminal import PlainConsole
 from gossamer.runtime.performance.pace import Pace
 
 QUIET_S = 2.0  # shorter work shows no progress

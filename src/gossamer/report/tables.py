@@ -16,9 +16,9 @@ from rich.text import Text
 
 from gossamer.core.metrics import GOODPUT_MEANING, SLICE_TIMES
 from gossamer.core.shell import printable
-from gossamer.core.terminal import PlainConsole
 from gossamer.core.units import format_duration
 from gossamer.report.outcomes import plain_words
+from gossamer.report.terminal import PlainConsole
 
 _PROSE_MIN = 20  # characters: a column of sentences is not wrapped more narrowly
 _UNLIMITED = 1_000_000

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from gossamer.cluster.net import delay_line
+from gossamer.testing import delay_line
 
 NETWORK = "10.77.0"
 HUB_ADDRESS = f"{NETWORK}.254"
