@@ -5,7 +5,6 @@
 without them `local_users` keeps the machine's other users out. `channels` opens gRPC channels and
 servers, `sockets` plain connections for threads, and `tls_diagnosis` finds out why a secure
 connection fails. `keepalive` closes the connections that are lost, by what `socket_info` reads.
-`delay_line` is a program that imitates a long link.
 
 This is the lowest layer of `cluster`: it may import `runtime` and the layers below that.
 """
