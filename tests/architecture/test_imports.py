@@ -57,7 +57,7 @@ MAY_IMPORT = {
         "gossamer.outer",
     },
     "stored": PURE
-    | {"json", "pathlib", "re", "safetensors", "torch"}
+    | {"json", "pathlib", "re", "safetensors", "torch", "zlib"}
     | {"gossamer.errors", "gossamer.stored", "gossamer.notices"},
 }
 

@@ -99,7 +99,7 @@ def _copy_to_bucket(url: str, state: dict[str, Any]) -> None:
 
 
 def _read_folders(run: Path, membership: Membership) -> None:
-    """Take checkpoints and rollbacks from the disk, as reports lag and old releases sent none."""
+    """Take checkpoints and rollbacks from the disk, as reports lag."""
     for record in membership.seats:
         syncer = record.worker - membership.plan.num_workers
         is_worker = record.role == "worker"

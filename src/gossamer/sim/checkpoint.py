@@ -74,7 +74,7 @@ from gossamer.sim.network.flow import Flow
 from gossamer.sim.network.messages import flow_from_json, flow_to_json, of_earlier_round
 from gossamer.sim.run_state import Absence, Lifetime, RunState
 from gossamer.stored.checkpoints import VERSION, VERSIONS, is_unsealed, tell_of_rules
-from gossamer.stored.simulations import open_simulation, open_tensors
+from gossamer.stored.simulations import open_simulation, open_stats, open_tensors
 from gossamer.stored.states import open_state
 from gossamer.training.devices import to_host
 
@@ -429,7 +429,7 @@ def _load_process(folder: Path, document: dict[str, Any], peer_id: str) -> Saved
         absence=None if absence is None else Absence(**absence),
         letters=saved["letters"],
         disk=saved["disk"],
-        stats=Lifetime(**{"has_goodput": False, **saved["stats"]}),
+        stats=Lifetime(**open_stats(saved["stats"])),
         chain=saved["chain"],
         progress={name: saved[name] for name in PROGRESS if name in saved},
     )

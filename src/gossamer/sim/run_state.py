@@ -70,7 +70,7 @@ class Lifetime(Progress):
     finished_ns: int | None = None
     first_ns: int | None = None  # when it first took part
     drained_ns: int | None = None
-    has_goodput: bool = True  # False: it began with a release that did not measure that
+    has_goodput: bool = True  # False: a part of its life has no such figures; see `open_stats`
     wild_updates: list[int] = field(default_factory=list)  # indices of those that have happened
 
     def go_back(self, round_index: int) -> None:

@@ -4,7 +4,8 @@ Up to 0.6.0 a schedule had an estimated pace, or nothing, for counts of calls. A
 weights have a label in the worker's folder.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,18 @@ def exchanges_any_of(paths: Iterable[str], label: Mapping[str, Any]) -> bool:
     return any(
         key.startswith("trained parameter") and own.startswith(starts) for key, own in described
     )
+
+
+def open_owner(owner: str, known: Container[str], trained: Iterable[str]) -> str:
+    """Return the name of the parameter that an optimizer's entry is of; 0.1.0 saved its position.
+
+    Args:
+        known: today's names.
+        trained: those of this optimizer's parameters, in order.
+    """
+    if owner in known or not owner.isdecimal():
+        return owner
+    return next(islice(trained, int(owner), None), owner)
 
 
 def open_order(saved: Any) -> Any:

@@ -5,12 +5,13 @@
   syncers kept none. In 0.1.0 workers kept none either.
 - Endings, which releases up to 0.9.0 told apart by their messages.
 - `hosts.json` and the keys of a run over SSH.
+- Token caches.
 - Event tapes, which name the release that has written them only since 0.12.0.
 """
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -142,6 +143,20 @@ def summary_generation(summary: Mapping[str, Any], of_checkpoints: Iterable[int]
     """Return a summary's generation. The first ones had none, but that of the last checkpoint."""
     generation: int | None = summary.get("generation", max(of_checkpoints, default=None))
     return generation
+
+
+def is_of_final_average(summary: Mapping[str, Any]) -> bool:
+    """Return whether a worker's final file is the run's model; in 0.1.0 it had its own weights."""
+    return "generation" in summary
+
+
+def is_cache_current(has_counts: bool, characters: Callable[[], str]) -> bool:
+    """Return whether a token cache was read as today, given the `characters` that occur in it.
+
+    The release that wrote no counts did not take a carriage return for a line end. Its other
+    misreadings, such as of CSV, have keys that are no longer asked for.
+    """
+    return has_counts or "\r" not in characters()
 
 
 def completed_journal(

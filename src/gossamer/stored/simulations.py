@@ -31,6 +31,11 @@ def open_for_export(document: dict[str, Any]) -> dict[str, Any]:
     return document | {"places": places, "begun": {"finished": []} | document["begun"]}
 
 
+def open_stats(saved: dict[str, Any]) -> dict[str, Any]:
+    """Return a process's sums over its life; the first releases did not measure its goodput."""
+    return {"has_goodput": False} | saved
+
+
 def open_tensors(
     document: dict[str, Any], place: dict[str, Any], tensors: Mapping[str, Tensor]
 ) -> Mapping[str, Tensor]:

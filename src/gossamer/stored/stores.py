@@ -1,5 +1,6 @@
 """A coordinator's store: its tables, and the document with the run's state."""
 
+import zlib
 from typing import Any
 
 from gossamer.stored.settings import open_configuration
@@ -63,6 +64,14 @@ def open_store(document: dict[str, Any]) -> dict[str, Any]:
         "step_offsets": {},
     }
     return later | document | {"identity": identity, "membership": open_membership(membership)}
+
+
+def open_text(stored: str) -> str:
+    """Return the state's JSON. Raises `ValueError` for a wrong checksum; early stores had none."""
+    text, _, checksum = stored.partition("\n")
+    if checksum not in ("", str(zlib.crc32(text.encode()))):
+        raise ValueError("its checksum is wrong")
+    return text
 
 
 def open_membership(saved: dict[str, Any]) -> dict[str, Any]:

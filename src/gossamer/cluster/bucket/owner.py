@@ -59,7 +59,7 @@ class Claim:
 
 
 def _read(remote: UrlStore) -> _Owner | None:
-    if OWNER not in remote.names():  # a new URL, or one of an earlier release
+    if OWNER not in remote.names():  # nobody has claimed it yet
         return None
     location = f"{OWNER} at {remote.shown}"
     check_version(location, content := remote.read(OWNER), [SCHEMA_VERSION])

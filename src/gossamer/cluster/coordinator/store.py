@@ -20,7 +20,7 @@ from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.notices import notify
-from gossamer.stored.stores import UPGRADES, VERSION, open_store
+from gossamer.stored.stores import UPGRADES, VERSION, open_store, open_text
 
 APPLICATION_ID = 0x476F7373  # "Goss"
 _VERSIONS = (*UPGRADES, VERSION)
@@ -299,10 +299,7 @@ class Store:
 
 
 def _document(text: str) -> dict[str, Any]:
-    text, _, checksum = text.partition("\n")
-    if checksum not in ("", str(zlib.crc32(text.encode()))):  # earlier versions wrote none
-        raise ValueError("its checksum is wrong")
-    document = json.loads(text)
+    document = json.loads(open_text(text))
     if not isinstance(document, dict):
         raise ValueError("the state is not an object")
     return document

@@ -7,7 +7,6 @@ state becomes tensors that are named after their parameters, and scheduler state
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
 from typing import Any, Protocol
 
 import torch
@@ -28,6 +27,7 @@ from gossamer.program.ranks.site import (
 )
 from gossamer.program.state import rank_states
 from gossamer.program.state.rank_states import is_dtensor
+from gossamer.stored.programs import open_owner
 from gossamer.training.optimizers.plain_values import (
     is_plain,
     with_plain_values,
@@ -279,8 +279,7 @@ class UserOptimizer:
                     f"train it here; pass the same to `optimizer=` on all workers, in the same "
                     f"order. {_ADD_EARLY}"
                 )
-            if owner not in known and owner.isdecimal():  # the first release saved by position
-                owner = next(islice(trained[number], int(owner), None), owner)
+            owner = open_owner(owner, known, trained[number])
             if owner in trained[number] or owner == OWN or not is_in_group(key):
                 states[number].setdefault(trained[number].get(owner, owner), {})[key] = value
         self._load(states)

@@ -173,7 +173,7 @@ class Record:
             for e in self.events
             if e["kind"] in ("activity", "step") and "step" in e
         }
-        # Simulations and earlier releases record no steps.
+        # Not every run records steps: a simulation does not.
         last, far = max(steps), max(rounds, default=0) + 1
         steps[last + far] = steps[last] + far * self.inner_steps
         known = np.array(sorted(steps.items()), dtype=np.float64).T.copy()

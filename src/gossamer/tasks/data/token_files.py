@@ -42,6 +42,7 @@ from rich.progress import Progress
 from gossamer.core.files.checkpoint_folders import lock, read_sealed, seal, written_atomically
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
+from gossamer.stored.runs import is_cache_current
 from gossamer.tasks.data.chat import Encoded, ExampleEncoder
 from gossamer.tasks.data.corpus import Corpus, Piece, TextFiles
 from gossamer.tasks.data.documents import for_other_training, shown
@@ -267,11 +268,10 @@ def _is_valid(folder: Path, tokenizer: Tokenizer) -> bool:
         tokens = open_tokens(folder)
     except CheckpointError:  # not there, or damaged: made anew
         return False
-    if _read_counts(folder) is not None:
-        return True
-    # The release that wrote no counts did not take "\r" for a line end. Its other misreadings,
-    # such as of CSV, have keys that are no longer asked for.
-    return "\r" not in tokenizer.decode(np.flatnonzero(_histogram(tokens, tokenizer)).tolist())
+    return is_cache_current(
+        has_counts=_read_counts(folder) is not None,
+        characters=lambda: tokenizer.decode(np.flatnonzero(_histogram(tokens, tokenizer)).tolist()),
+    )
 
 
 def _make(

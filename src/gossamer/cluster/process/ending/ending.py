@@ -61,6 +61,7 @@ from gossamer.runtime.ending.model_agreement import agree_on_model
 from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.membership.protocol import Entry
 from gossamer.runtime.transfer.donor import digest
+from gossamer.stored.runs import is_of_final_average
 from gossamer.training.replica import Replica
 
 _WRITING = "writing its results"
@@ -414,7 +415,7 @@ class Ending:
         if self._root is None or rounds < self.member.last_round:
             return None
         earlier = self._earlier_summary()
-        if "generation" not in earlier:  # the first release saved the worker's own weights there
+        if not is_of_final_average(earlier):
             return None
         path = self._root / FINAL
         is_same_run = earlier.get("run_id") == self.member.run_id
