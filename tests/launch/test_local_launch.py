@@ -2,14 +2,18 @@
 
 import asyncio
 import contextlib
+import math
 import signal
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, Outcome
+from gossamer.core.process.signals import GRACE_VARIABLE
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.local import launcher
 from gossamer.launch.local.launcher import LocalLaunch
@@ -17,7 +21,7 @@ from gossamer.launch.local.program_run import ProgramRecord, new_run
 from gossamer.launch.local.resources import Resources
 from gossamer.launch.processes.child import Emit
 from gossamer.launch.processes.programs import Program
-from gossamer.launch.sites import site_session
+from gossamer.launch.sites import site_session, start
 from gossamer.report.cluster_view import ClusterView
 from harnesses.coordinators import Worker
 from harnesses.notices import Notices
@@ -60,9 +64,11 @@ class Process:
 class Launch:
     """A launch of programs that has started, and the clients by which they take part."""
 
-    def __init__(self, folder: Path, workers: int, method: str = "diloco") -> None:
+    def __init__(
+        self, folder: Path, workers: int, method: str = "diloco", restarts: int = 0
+    ) -> None:
         asked = {"words": ("python",), "method": method, "workers": workers, "rounds": ROUNDS}
-        plan = new_run(asked, ["cluster.restarts=0"], folder / "run")
+        plan = new_run(asked, [f"cluster.restarts={restarts}"], folder / "run")
         self.programs = [Process() for _ in range(workers)]
         self.syncer = Process()
         self.started: dict[str, Program] = {}
@@ -87,10 +93,10 @@ class Launch:
 
 @contextlib.asynccontextmanager
 async def launched(
-    folder: Path, workers: int, method: str = "diloco", *, joins: bool = True
+    folder: Path, workers: int, method: str = "diloco", *, joins: bool = True, restarts: int = 0
 ) -> AsyncIterator[Launch]:
     """Yield a launch once all its workers run, or without `joins` once they are started."""
-    launch = Launch(folder, workers, method)
+    launch = Launch(folder, workers, method, restarts)
     try:
         await until(lambda: len(launch.started) >= workers + (method != "diloco"))
         for worker in range(workers if joins else 0):
@@ -103,6 +109,11 @@ async def launched(
         await asyncio.wait([launch.result])
         for client in launch.clients:
             await client.die()
+
+
+async def finish(client: Worker) -> None:
+    await client.report(ROUNDS - 1, ROUNDS)
+    await client.client.leave("finished", "did the last round")
 
 
 @pytest.fixture(autouse=True)
@@ -164,17 +175,68 @@ async def test_a_process_that_hangs_does_not_keep_a_run_from_ending(
         well, hung = launch.programs
         await launch.clients[1].client.leave("error", "evicted")
         launch.launch._coordinator.membership.seats[1].cause = "hang"
-        await launch.clients[0].report(ROUNDS - 1, ROUNDS)
-        await launch.clients[0].client.leave("finished", "did the last round")
+        await finish(launch.clients[0])
         well.exit(0, Outcome("finished"))
         await launch.result
     assert hung.was_killed and "worker 1" in notices.texts("process_killed")[0]
 
 
+@pytest.mark.extended
+async def test_a_program_that_is_restarted_too_late_is_ended_by_its_session(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(launcher, "STOP_GRACE_S", math.inf)
+    monkeypatch.setattr(launcher, "PATIENCE_S", math.inf)
+    async with launched(tmp_path, 2, restarts=1) as launch:
+        well, dead = launch.programs
+        late = launch.programs[1] = Process()
+        del launch.started["worker 1"]
+        await launch.clients[1].client.leave("error", "it has crashed")
+        dead.exit(1)
+        await until(lambda: "worker 1" in launch.started)
+        await finish(launch.clients[0])
+        await late.asked_to_stop.wait()
+        late.exit(-signal.SIGTERM)
+        well.exit(0, Outcome("finished"))
+        assert (await launch.result).summary["rounds"] == ROUNDS
+
+
+async def test_a_program_that_has_left_and_does_not_exit_is_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(launcher, "STOP_GRACE_S", 0.0)
+    monkeypatch.setattr(launcher, "PATIENCE_S", math.inf)
+    async with launched(tmp_path, 2) as launch:
+        well, left = launch.programs
+        await launch.clients[1].client.leave("error", "a thread keeps its process alive")
+        await finish(launch.clients[0])
+        await left.asked_to_stop.wait()
+        monkeypatch.setattr(launcher, "PATIENCE_S", 0.0)
+        await left.ended.wait()
+        assert left.was_killed and not well.asked_to_stop.is_set()
+        well.exit(0, Outcome("finished"))
+        assert (await launch.result).summary["rounds"] == ROUNDS
+
+
+async def test_a_stop_in_the_last_round_spares_a_programs_own_save(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices: Notices
+) -> None:
+    for name in "STOP_GRACE_S", "PATIENCE_S":
+        monkeypatch.setattr(launcher, name, 0.0)
+    async with launched(tmp_path, 1) as launch:
+        (program,), (client,) = launch.programs, launch.clients
+        await client.report(ROUNDS - 1, ROUNDS - 1)
+        await client.client.drain(None)
+        await finish(client)
+        await until(lambda: notices.texts("waits_for_program") or program.asked_to_stop.is_set())
+        assert not program.asked_to_stop.is_set()
+        program.exit(0, Outcome("finished"))
+        await launch.result
+
+
 async def test_a_program_that_fails_after_the_run_fails_the_launch(tmp_path: Path) -> None:
     async with launched(tmp_path, 1) as launch:
-        await launch.clients[0].report(ROUNDS - 1, ROUNDS)
-        await launch.clients[0].client.leave("finished", "did the last round")
+        await finish(launch.clients[0])
         launch.programs[0].exit(1, Outcome("finished"))
         with pytest.raises(RunFailed, match="worker 0 has finished the run, and then failed"):
             await launch.result
@@ -226,3 +288,63 @@ async def test_a_stop_waits_for_a_program_that_has_said_that_it_will_save(
         with pytest.raises(Interrupted):
             await launch.result
         assert program.was_killed != saves
+
+
+async def test_a_stop_leaves_the_syncer_until_all_workers_have_asked_for_their_last_merge(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with launched(tmp_path, 2, "decoupled_diloco", joins=False) as launch:
+        quick, slow = launch.launch._coordinator.membership.seats[:2]
+        saving = Mock(return_value={0, 1})
+        monkeypatch.setattr(launch.launch, "_saving", saving)
+        monkeypatch.setitem(quick.figures, "ends_at_signal", True)
+        signal.raise_signal(signal.SIGINT)
+        await until(lambda: saving.call_count > 2)
+        assert not launch.syncer.asked_to_stop.is_set()
+        monkeypatch.setitem(slow.figures, "ends_at_signal", True)
+        await launch.syncer.asked_to_stop.wait()
+
+
+async def test_a_program_may_take_its_time_after_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices: Notices
+) -> None:
+    monkeypatch.setattr(launcher, "PATIENCE_S", 0.0)
+    async with launched(tmp_path, 1) as launch:
+        (program,) = launch.programs
+        await finish(launch.clients[0])
+        await until(lambda: notices.texts("waits_for_program") or program.asked_to_stop.is_set())
+        assert not program.asked_to_stop.is_set()
+        program.exit(0, Outcome("finished"))
+        assert (await launch.result).summary["rounds"] == ROUNDS
+
+
+async def test_a_program_runs_in_its_own_directory_wherever_it_is_resumed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = Path.cwd()
+    launch = Launch(tmp_path, 1)
+    monkeypatch.chdir(tmp_path)  # after the plan is made, and before its task has begun
+    await until(lambda: launch.started)
+    launch.result.cancel()
+    await asyncio.wait([launch.result])
+    assert launch.started["worker 0"].directory == own
+
+
+async def test_a_program_has_unlimited_time_to_save_unless_the_user_limits_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with launched(tmp_path, 1, joins=False) as launch:
+        program = launch.started["worker 0"]
+    monkeypatch.delenv(GRACE_VARIABLE, raising=False)
+    assert program.variables().get(GRACE_VARIABLE) == "unlimited"
+    monkeypatch.setenv(GRACE_VARIABLE, "5min")
+    assert program.variables().get(GRACE_VARIABLE, "5min") == "5min"
+
+
+def test_a_closed_pipe_does_not_end_a_started_site(monkeypatch: pytest.MonkeyPatch) -> None:
+    command = start._Start(Mock(by_name=lambda: {"worker 0": None}))
+    closed = Mock(write=Mock(side_effect=BrokenPipeError))
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", closed)
+        command._session._on_event(0, "says", {"line": "loss 2.3", "is_traceback": False})
+    closed.write.assert_called_once_with("loss 2.3\n")

@@ -267,7 +267,9 @@ def test_a_late_site_says_so_once_and_loses_no_other_line(
     script = "echo late too late >$GOSSAMER_OUTCOME; echo error: else; echo error: too late; exit 3"
     monkeypatch.setattr(Program, "command", lambda *_: ["sh", "-c", script])
     monkeypatch.setattr(
-        site_session.SiteSession, "_status", AsyncMock(return_value=Mock(prepared=None))
+        site_session.SiteSession,
+        "_status",
+        AsyncMock(return_value=Mock(prepared=None, workers=[], events=[])),
     )
     outcome = gossamer("start", SITE, "recipe.toml")
     assert (outcome.code, outcome.out, outcome.err.count("too late")) == (0, "error: else\n", 1)

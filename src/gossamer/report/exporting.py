@@ -272,7 +272,7 @@ def _write_by_name(selection: Selection, parameters: Shapes, buffers: Shapes, ou
 
 
 def _merge_folders(folders: Sequence[Path], out: Path, *, may_link: bool) -> None:
-    """Copy the model that programs have saved. Earlier releases saved each worker's own weights."""
+    """Copy the model that programs have saved; weights that differ between them are averaged."""
     first = folders[0]
 
     def copy(source: str, target: str) -> None:

@@ -9,7 +9,6 @@ own would hold up every site for that import.
 """
 
 import asyncio
-import math
 import shutil
 import time
 from collections.abc import Iterator
@@ -55,7 +54,7 @@ from gossamer.runtime.membership.views import note_of
 
 REFRESH_S = 0.25
 STOP_GRACE_S = 3.0  # Ctrl-C ends everything within 5 s, what comes after included
-PATIENCE_S = 10.0  # in which processes end by themselves when the run is over
+PATIENCE_S = 10.0  # from the run's end until the workers that it has left behind are killed
 _QUIET_STATES = ("starting", "alive", "finished")
 
 
@@ -116,7 +115,8 @@ class LocalLaunch:
         self._killed: set[int] = set()
         self._failure: GossamerError | None = None  # for which the run is stopped
         self._late_failure: GossamerError | None = None  # of a program that had finished the run
-        self._patient_until_s: float | None = None  # from the run's end on
+        self._ended_s: float | None = None  # when the run was over
+        self._has_told_of_wait = False
         credentials = credentials_of(resources.certificates, COORDINATOR)
         self._coordinator = Coordinator(
             self._settings, credentials=credentials, listener=self._on_coordinator_event
@@ -187,7 +187,7 @@ class LocalLaunch:
         failed = self._coordinator.failed
         assert failed is not None
         try:
-            while self._running and not self._must_stop():
+            while self._running and not (self._stop.is_set() or self._failure):
                 waits = [*self._running, stopping, failed]
                 await asyncio.wait(waits, timeout=REFRESH_S, return_when="FIRST_COMPLETED")
                 if failed.done():
@@ -198,18 +198,13 @@ class LocalLaunch:
                 self._check_can_continue()
             if self._running:
                 await self._stop_sites()
+                self._judge_ended_sites()
         finally:
             for task in (stopping, *self._running):
                 task.cancel()  # which kills a session's processes
             await asyncio.gather(stopping, *self._running, return_exceptions=True)
             self._console.show_due(wait_s=0)
         self._record.look()
-
-    def _must_stop(self) -> bool:
-        """Return whether the sites are to be ended, as they would not end by themselves."""
-        until_s = self._patient_until_s
-        lingers = until_s is not None and time.monotonic() > until_s and self._is_stopped
-        return self._stop.is_set() or self._failure is not None or lingers
 
     def _judge_ended_sites(self) -> None:
         for task in [task for task in self._running if task.done()]:
@@ -232,12 +227,14 @@ class LocalLaunch:
         is_late = isinstance(error, ProgramChanged) and membership.phase == "ended"
         if isinstance(error, ConfigError) and not (is_late or self._continues_without(worker)):
             raise error
+        is_program = worker is not None and bool(self._record.work.options.words)
         has_finished = session.outcome is not None and session.outcome.ending == "finished"
         if worker is None and membership.phase != "ended":  # nothing is merged without its syncer
             self._failure = error
-        elif worker is not None and has_finished and self._record.work.options.words:
+        elif is_program and has_finished:
             self._late_failure = self._late_failure or error  # as the program would fail alone
-        elif not isinstance(error, GivenUp | Spoilt):  # which have their own lines
+        elif not (isinstance(error, GivenUp | Spoilt) or (is_program and session.outcome)):
+            # Those have their own lines, and a program prints the error with which it ends.
             notify("process_died", str(error))
         if worker is not None and not has_finished:
             self._failed.add(worker)
@@ -288,14 +285,30 @@ class LocalLaunch:
             first.interrupt()  # its syncers would wait for ever
             return
         self._hosted.end(Outcome("finished" if membership.phase == "ended" else "stopped"))
+        for session in self._sessions:
+            session.supervisor.stop_restarting()
+        self._ended_s = self._ended_s or time.monotonic()
         self._kill_hung()
-        if self._patient_until_s is None:
-            self._patient_until_s = time.monotonic() + PATIENCE_S
-        elif time.monotonic() > self._patient_until_s and not self._is_stopped:
-            self._patient_until_s = math.inf
-            if names := ", ".join(str(w) for w in self._alive() if w in self._record.finished):
-                text = f"the run is over; waiting for the program of worker {names} to end"
-                notify("waits_for_program", text, severity="info")
+        self._end_left_behind(time.monotonic() - self._ended_s)
+
+    def _end_left_behind(self, waited_s: float) -> None:
+        """End the workers that the run has ended without. The others may take their time."""
+        seats = self._coordinator.membership.seats
+        alive = [worker for worker in self._alive() if worker in self._workers]
+        for worker in set(alive) - self._killed:
+            if seats[worker].phase in ("running", "finished"):
+                continue
+            if waited_s > PATIENCE_S:
+                text = f"{self._name(worker)} is killed, as it does not end and the run is over"
+                notify("process_killed", text)
+                self._kill(worker)
+            elif waited_s > STOP_GRACE_S:
+                self._sessions[1 + worker].interrupt()
+        names = ", ".join(str(worker) for worker in alive if worker in self._record.finished)
+        if names and waited_s > PATIENCE_S and not self._has_told_of_wait:
+            self._has_told_of_wait = True
+            text = f"the run is over; waiting for the program of worker {names} to end"
+            notify("waits_for_program", text, severity="info")
 
     def _kill_hung(self) -> None:
         """Kill the processes that hang when the run is over: they would never end."""

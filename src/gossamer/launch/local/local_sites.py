@@ -75,6 +75,7 @@ class LocalSite(SitePrograms):
         super().__init__(work.folder, file, options)
         self._work = work
         self._resources = resources
+        self.directory = work.directory.absolute()
         self.coordinator = file.coordinator
         self._listen = work.recipe.cluster.listen
         self._public_host = None
@@ -106,7 +107,7 @@ class LocalSite(SitePrograms):
             log = worker_folder(self.folder, int(number)) / LOG
             program = replace(program, log=log, devices=self._resources.devices(int(number)))
             if self.options.words:
-                return replace(program, directory=self._work.directory)
+                return program
             return replace(program, threads=threads, is_tied=True)
         return replace(program, log=self.folder / LOG)
 

@@ -6,6 +6,7 @@
 import json
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -94,7 +95,7 @@ def check_unchanged(site: SitePrograms) -> None:
         earlier[site.file.worker] = recorded
     if earlier:
         known = earlier.get(site.file.worker, earlier[min(earlier)])
-        program = with_files_of(site.fingerprint(site.options.work, Path.cwd()), known)
+        program = with_files_of(site.fingerprint(site.options.work, site.directory), known)
         if changes := changes_since(earlier, site.file.worker, program):
             raise ProgramChanged(changed_message(changes))
 
@@ -149,13 +150,16 @@ def _newest_state(
     copies = []
     if is_store(folder / STORE_FILE) and (state := peek_state(folder / STORE_FILE)):
         copies.append((state, str(folder)))
-    claim = Claim(file.credentials())
     try:
-        if bucket and (state := at_url(bucket, lambda remote: read_state(remote, claim))):
+        if bucket and (state := at_url(bucket, partial(_read_own_state, file))):
             copies.append((state, without_secrets(bucket)))
     except RunFailed as error:
         notify("download_failed", str(error))
     return max(copies, key=lambda copy: copy[0]["saves"], default=None)
+
+
+def _read_own_state(file: SiteFile, remote: UrlStore) -> dict[str, Any] | None:
+    return read_state(remote, Claim(file.credentials()))
 
 
 def at_url[T](url: str, work: Callable[[UrlStore], T]) -> T:

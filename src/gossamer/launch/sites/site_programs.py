@@ -85,6 +85,7 @@ class SitePrograms:
         coordinator: the address at which this machine dials it.
         stamp: the run's (see `later_runs`): the given one, or a later one that this disk has.
         root_bucket: the URL of the first run, below which the later ones are.
+        directory: where its programs are run.
         folder: the run's, which several sites may share.
         own_folder: the subfolder for this node's logs and certificates.
         has_spread_syncer: a syncer runs beside this worker, and no other could take over from it.
@@ -97,6 +98,7 @@ class SitePrograms:
         _check_work(path, file, options)
         _check_network(path, file, options)
         self.path = path
+        self.directory = Path.cwd()
         self.file = file
         self.options = options
         self.coordinator = options.coordinator or file.coordinator
@@ -235,7 +237,7 @@ class SitePrograms:
     def _program(self, name: str, words: Sequence[str], environment: WorkerEnvironment) -> Program:
         log = self.own_folder / f"{name.replace(' ', '-')}.log"
         outcome = self._site_folder / f"{log.stem}.outcome"  # rank 0 writes it for all nodes
-        return Program(tuple(words), Path.cwd(), environment, log, outcome, name)
+        return Program(tuple(words), self.directory, environment, log, outcome, name)
 
 
 def prepared_of(file: SiteFile) -> PreparedRun:

@@ -15,11 +15,10 @@ could take over from it. With `--only-syncer` it is the main process.
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.coordinator.client import Client
@@ -112,7 +111,7 @@ class SiteSession:
         self._former: SiteFile | None = None  # the coordinator's file before its last restart
         self.outcome: Outcome | None = None
         self._missed_end: Outcome | None = None  # which the main process was not there to see
-        self._failure: Exception | None = None  # the first
+        self._failure: BaseException | None = None  # the first
         self._held: dict[int, str] = {}  # by process: an error that this command may end with
         self._changed = asyncio.Event()  # set with all that `_until` waits for
         self._has_begun = asyncio.Event()  # the main process was started
@@ -133,7 +132,8 @@ class SiteSession:
         self._running.add_done_callback(lambda _: self._changed.set())
         tasks = [self._running]
         for watch in self._watch_loading, self._watch_run:
-            tasks.append(asyncio.create_task(self._ending_with(watch)))
+            tasks.append(asyncio.create_task(watch()))
+            tasks[-1].add_done_callback(self._end_with_error_of)
         try:
             await self._supervise()
             if self._running.done():
@@ -284,7 +284,7 @@ class SiteSession:
         self.supervisor.restarts = site.file.restarts if given is None else given
         site.mark_folder()
         if number == MAIN and site.options.recipe:
-            self._recipe = site.fingerprint(site.options.work, Path.cwd())
+            self._recipe = site.fingerprint(site.options.work, site.directory)
         child = await self._place(self._program(number), partial(emit, number))
         self._has_begun.set()
         return child
@@ -452,11 +452,9 @@ class SiteSession:
         await asyncio.to_thread(check_unchanged, self._site)
         return earlier if earlier and not status.failure else late_outcome(status.failure)
 
-    async def _ending_with(self, watch: Callable[[], Awaitable[None]]) -> None:
-        """End this session if `watch` finds a later run, or a finished run of another program."""
-        try:
-            await watch()
-        except (LaterRun, ConfigError) as error:
+    def _end_with_error_of(self, watch: asyncio.Task[None]) -> None:
+        """End this session if a watch raises, as for a later run or another program's."""
+        if not watch.cancelled() and (error := watch.exception()):
             self._failure = self._failure or error
             self._changed.set()
 
