@@ -31,8 +31,8 @@ OF_OTHER_PROGRAMS = {  # whose errors have no types, such as ssh, torchrun or a 
 }
 ONLY_FOR_DISPLAY = {  # they shorten a line, or keep it from being shown twice
     "cluster/relay/tunnels.py": 1,
-    "launch/local/recipe_run.py": 1,
-    "launch/local/launcher.py": 1,
+    "launch/local/measurer.py": 1,
+    "launch/local/console.py": 1,
     "launch/sites/site_session.py": 1,
     "lab/plan/model.py": 1,
     "core/settings.py": 1,

@@ -8,8 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise
 from gossamer.training.task import Batch, Counts, Predicts, Task
+from harnesses.toy_tasks import Quadratic, TinyMLP
 
 
 class Problem(Task, Counts, Protocol):
