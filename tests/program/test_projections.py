@@ -352,6 +352,17 @@ def test_the_batches_of_a_validation_are_freed_at_once(
     assert torch.equal(loop.model.weight, expected)
 
 
+@pytest.mark.parametrize(("num_batches", "returns"), [(1, False), (9, True)])
+def test_a_long_validation_gives_its_freed_memory_back(
+    num_batches: int, returns: bool, loop: Loop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[None] = []
+    module = "gossamer.program.projections.trace"
+    monkeypatch.setattr(f"{module}.return_unused_memory", lambda: calls.append(None))
+    loop.train(lambda _: [torch.empty(2**20).numel() for _ in range(num_batches)], steps=2)
+    assert bool(calls) == returns
+
+
 def test_a_clamp_is_found_after_a_validation_of_any_length(loop: Loop, monkeypatch) -> None:
     monkeypatch.setattr("gossamer.program.projections.trace._OPERATIONS_MAX", 5)
     loop.train(lambda w: ([loop.model(MASK) for _ in range(6)], w.data.clamp_(min=0)))

@@ -33,11 +33,13 @@ from torch.utils import _python_dispatch as dispatch
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import TensorWeakRef
 
+from gossamer.core.tensors.host_memory import return_unused_memory
 from gossamer.core.tensors.values import changed_arguments
 from gossamer.program.state.parameters import sampled
 
 _MODULE_CALL = nn.Module._call_impl.__code__
 _OPERATIONS_MAX = 20_000  # beyond these, the loop is evaluating or training another model
+_UNRETURNED_BYTES_MAX = 32 * 2**20  # of new tensors, before freed memory goes back to the system
 _NUMBER_BYTES = 8  # a tensor of this size is held like a Python number
 _LITERAL_BYTES = 1024  # and one of this size that is made of a Python list
 _PLAIN_TYPES: tuple[type, ...] = (Tensor, nn.Parameter)
@@ -252,6 +254,7 @@ class Recorder(dispatch.TorchDispatchMode):
         self._restored: set[int] = set()  # storages overwritten by a copy that the program keeps
         self._hidden: set[int] = set()  # storages overwritten by an imported tensor
         self._has_read_value = False  # Python has a number that derives from the weights
+        self._unreturned_bytes = 0
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -319,7 +322,19 @@ class Recorder(dispatch.TorchDispatchMode):
             self._note_import(result)
         elif reads or self._may_remake(function):
             self._add(function, arguments, reads, result)
+            self._return_freed_memory(result)
         return result
+
+    def _return_freed_memory(self, result: Any) -> None:
+        """Keep a validation's freed batches from adding up in the process's memory.
+
+        The small records lie between them on the heap, so glibc cannot reuse their room.
+        """
+        on_host = (leaf for leaf in tree_leaves(result) if is_plain(leaf) and leaf.is_cpu)
+        self._unreturned_bytes += sum(tensor.nbytes for tensor in on_host)
+        if self._unreturned_bytes > _UNRETURNED_BYTES_MAX:
+            self._unreturned_bytes = 0
+            return_unused_memory()
 
     def _may_remake(self, function: Any) -> bool:
         """Return whether to record a call on operands alone, as its result may go into a weight."""
