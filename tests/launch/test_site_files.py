@@ -260,7 +260,7 @@ def test_spread_syncers_are_at_the_planned_sites_and_share_their_rate(gossamer: 
     site = SitePrograms(SITE, read_site_file(SITE), SiteOptions(words=("true",), rate="80Mbit/s"))
     site.has_spread_syncer = True
     worker, syncer = site.by_name().values()
-    assert "40Mbit/s" in worker.variables().values() and "--rate=40Mbit/s" in syncer.words
+    assert "40Mbit/s" in worker.variables().values() and "40Mbit/s" in syncer.words
 
 
 def test_further_places_of_a_shared_file_get_spread_syncers_too(gossamer: Any) -> None:

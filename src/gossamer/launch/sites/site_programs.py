@@ -230,7 +230,8 @@ class SitePrograms:
         elif self.options.recipe is not None:
             words.append(str(self.options.recipe))
         options = {**options, "certs": self._certificates_given}
-        words += [f"--{key}={value}" for key, value in options.items() if value is not None]
+        given = ((f"--{key}", str(value)) for key, value in options.items() if value is not None)
+        words += [word for option in given for word in option]
         words += [f"--set={change}" for change in (*changes, *self.options.changes)]
         return self._program(name, words, WorkerEnvironment())
 
