@@ -91,7 +91,7 @@ RIVALS = "gossamer.methods.rivals"
 
 # The wall clock and unseeded randomness: only in real processes and in what users watch.
 CLOCKS = {"random", "secrets", "time", "datetime", "uuid"}
-MAY_SEE_THE_CLOCK = {"notices.py", "cli", "report", "cluster", "program", "launch"}
+MAY_SEE_THE_CLOCK = {"notices.py", "cli", "report", "cluster", "program", "launch", "testing"}
 
 
 @functools.cache  # several tests read each file
