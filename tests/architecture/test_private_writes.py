@@ -68,6 +68,7 @@ def unchecked_writes(source: str) -> set[str]:
     }
 
 
+@pytest.mark.extended
 def test_no_private_attribute_of_another_library_is_written_unchecked() -> None:
     found = {
         (path.relative_to(PACKAGE).as_posix(), write)

@@ -90,6 +90,7 @@ def test_the_advice_names_each_kind_if_the_factors_differ(gossamer: Any, monkeyp
     assert "1.5 (fine-tuning) or 2.0 (from scratch)" in gossamer(*HEADLINE).out
 
 
+@pytest.mark.extended
 def test_both_plans_agree_with_the_measured_headline_job(gossamer: Any) -> None:
     """Four simulated sites take 372 s for `bert_w128`, and about 1.3 times the epochs."""
     short = gossamer(*HEADLINE, "--fine-tuning", "--json").json

@@ -207,6 +207,7 @@ def test_who_comes_too_late_fails_alone_and_no_launched_run(
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("listens", "joined"),
     [("127.0.0.1:7700", "127.0.0.1:7700"), ("0.0.0.0:7700", f"{socket.gethostname()}:7700")],

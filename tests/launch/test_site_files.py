@@ -165,6 +165,7 @@ def test_a_run_that_cannot_grow_says_what_to_do(gossamer: Any) -> None:
     assert "export" in gossamer(*AGAIN, "--add-site").error_line
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("change", "fact"),
     [

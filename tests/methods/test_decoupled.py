@@ -137,6 +137,7 @@ def test_a_dead_learner_delays_no_merge() -> None:
     assert mean(less, "merged_learners") < mean(whole, "merged_learners") == 4
 
 
+@pytest.mark.extended
 def test_learners_train_on_while_the_syncer_is_away_and_nothing_merged_is_lost() -> None:
     away = Faults(crashes=(CrashAt(worker=4, start=30.5, return_after=40.0),))
     method, timing = DecoupledDiLoCo(inner_steps=24, due_steps=2), Timing(step_time=1.0)
@@ -255,6 +256,7 @@ def test_under_any_faults_no_token_counts_twice_and_nothing_hangs(
         assert counted + total(result, "pending_tokens") >= whole
 
 
+@pytest.mark.extended
 def test_the_same_run_has_the_same_trace() -> None:
     method = DecoupledDiLoCo(inner_steps=8)
     runs = [run(method, timing=UNEQUAL, faults=Faults(chaos=elastic(3e6))) for _ in range(2)]
@@ -284,6 +286,7 @@ def test_every_codec_runs_and_all_hold_the_same_bits(codec: str) -> None:
     assert float((result.parameters - result.parameters[0]).abs().max()) == 0.0
 
 
+@pytest.mark.extended
 def test_it_runs_without_numerics() -> None:
     result = timed(DecoupledDiLoCo(inner_steps=8, codec="int4"), timing=UNEQUAL, rounds=20)
     assert while_training(result) == pytest.approx(1.0, abs=3e-3)  # but for the fragments' copies
@@ -339,6 +342,7 @@ def on_slow_links(fragment_s: float, rounds: int = 150, **more: Any) -> Simulati
     return timed(method, workers=2, rounds=rounds, timing=timing, network=network, **more)
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("fragment_s", [1.6, 3.2])
 def test_an_update_on_its_way_is_not_replaced_by_itself_for_ever(fragment_s: float) -> None:

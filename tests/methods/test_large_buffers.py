@@ -91,6 +91,7 @@ def test_merges_go_on_while_the_chunks_take_turns_on_a_slow_link() -> None:
     assert any("1.05 MB of the model's buffers change" in line for line in warnings.said)
 
 
+@pytest.mark.extended
 def test_a_fast_link_carries_all_chunks_in_each_round() -> None:
     task, _, warnings = trained(FAST, rounds=6)
     for chunk in range(

@@ -34,6 +34,7 @@ def test_a_drained_learners_last_steps_are_in_the_model() -> None:
     assert marked_steps(result) == result.summary["samples"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", [{}, SHARDED])
 def test_the_steps_of_an_outage_get_no_momentum(settings: dict[str, Any]) -> None:
     syncers = range(2, 2 + settings.get("syncers", 1))

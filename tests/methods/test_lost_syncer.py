@@ -100,6 +100,7 @@ def test_it_ends_near_the_model_of_a_syncer_that_has_kept_its_disk(
     assert sum("starts again from the weights of worker" in w for w in warnings) == len(crashing)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "given", [{}, {"syncers": 2}, *scheduled({"quorum": 2}, {"due_steps": 2})], ids=str
 )
@@ -239,6 +240,7 @@ def test_a_run_that_ends_within_a_deadline_and_before_its_first_merge_only_warns
     assert not any("without a merge" in line for line in heard.said)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("faults", "is_spoilt"),
     [

@@ -94,6 +94,7 @@ def test_independent_examples_may_be_divided_whatever_the_randomness(middle, los
     assert (limit.least, limit.reason) == (1, "")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("middle", "loss"),
     [

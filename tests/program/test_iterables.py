@@ -138,6 +138,7 @@ def test_sites_train_each_item_once_even_if_one_goes_back_for_a_lost_site(kind, 
     assert notices.codes == ["stream_read_whole"] * (kind == "stream")
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_loader_processes_read_one_order_whatever_the_batch():
     small, large = (Learner(DataLoader(Shuffled(), size, num_workers=1)) for size in (2, 6))

@@ -236,6 +236,7 @@ class Annealed(nn.Linear):
         self.history = state
 
 
+@pytest.mark.extended
 def test_extra_state_continues_after_a_restart_and_is_in_the_saved_model(tmp_path: Path) -> None:
     plain, first, second, model = (Annealed() for _ in range(4))
     optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)

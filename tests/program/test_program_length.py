@@ -73,6 +73,7 @@ def test_a_program_without_a_length_is_told_so_and_may_name_it_inside_with(tmp_p
     assert (site.num_steps, site.run.num_steps, site.run.num_rounds) == (7, 7, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "rounds", "steps"), [(DILOCO, 3, 13), (DILOCO, 2, 10), (SYSTEMS[3], None, 13)]
 )

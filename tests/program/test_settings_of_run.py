@@ -162,6 +162,7 @@ def test_the_run_of_a_recipe_is_named(tmp_path: Path) -> None:
         _job_of_run(received(settings), None, None, None, [])
 
 
+@pytest.mark.extended
 def test_a_continued_run_has_its_outer_values_and_its_changes(tmp_path: Path) -> None:
     method = "gasloc:outer=auto,local_steps=by_time,inner_steps="
     former = planned(tmp_path, f"{method}2", workers=1)

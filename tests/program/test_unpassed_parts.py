@@ -36,6 +36,7 @@ def test_only_an_optimizers_sole_outermost_scheduler_is_taken() -> None:
     assert sole_schedulers([saved], [{"held": [plateau]}]) == []
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:Detected call of")
 @pytest.mark.parametrize("case", ["late", "late plateau", "one of two"])
 def test_a_scheduler_that_the_run_cannot_follow_is_refused(case: str, tmp_path: Path) -> None:
@@ -116,6 +117,7 @@ class Unfreezing:
             self.scheduler.step()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("adds_once", "has_scheduler"), [(True, False), (False, True)])
 def test_a_restarted_loop_has_the_group_that_it_had_added(adds_once, has_scheduler, tmp_path):
     plain, *attempts = (

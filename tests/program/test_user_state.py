@@ -299,6 +299,7 @@ def test_what_cannot_be_restored_is_named(notices: Notices, tmp_path: Path) -> N
     )
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_stream_that_only_other_processes_read_is_warned_of(
     notices: Notices, tmp_path: Path

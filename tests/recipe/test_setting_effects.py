@@ -238,6 +238,7 @@ def test_a_simulated_donor_takes_only_so_many_joiners() -> None:
         assert len(joined) == 2 and len({event["round"] for event in joined}) == num_rounds
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timeout_s", [5, 500])
 def test_a_simulated_run_goes_on_with_min_workers_after_the_timeout(timeout_s: int) -> None:
     back = [{"worker": worker, "start": "1s", "return_after": "1s"} for worker in (0, 1)]

@@ -318,6 +318,7 @@ def test_bokeh_knows_all_parts_of_the_figures(crashed: Record) -> None:
     check_drawings(Page("x", [crashed], live=True))
 
 
+@pytest.mark.extended
 def test_a_lost_syncer_is_not_called_a_worker(crashed: Record) -> None:
     events = [{**e, "worker": 4} if e["kind"] == "lost" else e for e in crashed.events]
     record = replace(crashed, events=events, settings={**crashed.settings, "method.syncers": 2})

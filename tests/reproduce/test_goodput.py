@@ -67,6 +67,7 @@ def test_time_in_which_all_are_stopped_is_that_of_a_look_at_each_second() -> Non
     assert all_stopped_s(chaos, 2, 4, duration_s) == pytest.approx(seen, rel=0.02)
 
 
+@pytest.mark.extended
 def test_learners_lose_nothing_but_their_own_stops() -> None:
     """Goodput is that of the stops alone: no learner waits for another, or for the syncer."""
     faults = Faults(chaos=Chaos(chips=2.4e6))

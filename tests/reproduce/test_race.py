@@ -61,6 +61,7 @@ def test_each_entrant_gets_the_rounds_that_fit_into_the_first_ones_time(tmp_path
     assert slower.rounds == 3 and slower.time > 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", [n for n, table in TABLES.items() if isinstance(table.make, Races)]
 )

@@ -247,6 +247,7 @@ def common_round(run: Cluster, first: int) -> int:
     return max(common())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("both_ways", [False, True])
 def test_a_simulated_broken_link_holds_an_average_up_for_less_than_two_deadlines(
     both_ways: bool,
@@ -256,6 +257,7 @@ def test_a_simulated_broken_link_holds_an_average_up_for_less_than_two_deadlines
     assert ends_s[HELD_IN + 1] - ends_s[HELD_IN] - ROUND_S < 2 * 20
 
 
+@pytest.mark.extended
 def test_a_simulated_worker_that_hears_late_of_a_joiner_waits_for_the_news(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -296,6 +298,7 @@ def test_where_all_training_hangs_at_once_somebody_keeps_the_state() -> None:
     assert result.workers == (0, 1, 2)
 
 
+@pytest.mark.extended
 def test_a_cable_that_is_out_for_less_than_the_keepalive_costs_nobody_a_place() -> None:
     """Between processes: `test_shaped.py`."""
     outage = Outage(worker=1, **AT, duration=12)
@@ -336,6 +339,7 @@ def test_two_that_die_in_the_last_two_rounds_do_them_from_checkpoints_between_pr
 # ------------------------------------------------------------------ the end of all, and beginning
 
 
+@pytest.mark.extended
 def test_a_simulated_checkpoint_of_an_average_that_others_repeated_is_not_used() -> None:
     """Worker 0 hears all votes and saves; the others do not hear it, and repeat the average."""
     cut = [BrokenPath(source=0, destination=w, start=8.25, duration=6) for w in (1, 2)]

@@ -126,6 +126,7 @@ def test_all_crashing_is_a_typed_failure():
         run(DiLoCo(inner_steps=4), faults=faults)
 
 
+@pytest.mark.extended
 def test_random_crashes_do_not_keep_a_run_going_whose_state_is_lost():
     class Impatient(NullListener):
         def on_event(self, kind, fields):

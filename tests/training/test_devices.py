@@ -168,6 +168,7 @@ def test_bf16_rounds_passes_and_not_parameters() -> None:
     assert rounded.summary["eval_loss"] == pytest.approx(exact.summary["eval_loss"], rel=0.02)
 
 
+@pytest.mark.extended
 def test_a_compiled_model_follows_its_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     """One module stands for all of them; with the compiler's code in Python, as C++ takes long."""
     compiled = nn.Module.compile

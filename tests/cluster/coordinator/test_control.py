@@ -150,6 +150,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.extended
 @given(st.sampled_from(sorted(JoinRequest.model_fields)), json_values)
 @example("own_data", {})
 def test_any_value_in_a_field_is_right_or_refused(field: str, value: Any) -> None:
