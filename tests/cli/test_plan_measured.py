@@ -18,8 +18,9 @@ from gossamer.lab.plan.measured import (
     measured_question,
     network_around_first,
 )
-from gossamer.launch.ssh.connection.node import nodes_of
-from gossamer.launch.ssh.host import code_copy, folders, storage, trials
+from gossamer.launch.ssh import trial
+from gossamer.launch.ssh.connection.node import Node, nodes_of
+from gossamer.launch.ssh.host import code_copy, folders, ports, storage, trials
 from gossamer.launch.ssh.options import record_of
 from gossamer.runtime.performance.alone import TRIAL_VARIABLE, TimeAlone, Trial
 from harnesses.ssh_hosts import put
@@ -174,7 +175,16 @@ def test_a_loop_is_measured_and_leaves_nothing(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     options = ["--hosts", "localhost,localhost", "--host-folder", str(tmp_path / "hosts")]
     program = ["--", sys.executable, "train.py", str(tmp_path / "own")]
-    plan = json.loads(gossamer("plan", "--json", *options, *program).out)
+    measure_steps = trial.measure_steps
+
+    def after_the_probe(nodes: list[Node]) -> tuple[Trial, float]:
+        assert ports.reserve([nodes[0].record.port]) is None, "another launch can take the port"
+        return measure_steps(nodes)
+
+    monkeypatch.setattr(trial, "measure_steps", after_the_probe)
+    outcome = gossamer("plan", "--json", *options, *program)
+    assert outcome.code == 0, outcome.err
+    plan = json.loads(outcome.out)
     assert (plan["measured"]["parameters"], plan["measured"]["steps"]) == (5, 40)
     assert plan["choice"]["pays"] is False
     assert plan["command"].endswith(shlex.join(["launch", *options, *program]))

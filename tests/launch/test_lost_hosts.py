@@ -498,6 +498,17 @@ def test_launches_with_different_homes_on_one_machine_get_different_ports() -> N
     assert reserved[0] != reserved[1]
 
 
+@pytest.mark.usefixtures("hosts")
+def test_a_coordinator_that_starts_again_reserves_its_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    (port,) = ports.any_free(1)
+    record = HostsRecord(directory=Path(), hosts=parse_hosts("a"), indices=[0], port=port)
+    with closing(Node(record, "a", None)) as first:
+        first.connect()
+        monkeypatch.setattr(first, "call", lambda *_: 0)  # no process begins
+        first.start()
+        assert ports.reserve([port]) is None
+
+
 @pytest.mark.usefixtures("warm_python")
 def test_a_run_finishes_without_its_first_host(tmp_path: Path) -> None:
     if reason := missing():

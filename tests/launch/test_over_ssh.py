@@ -598,6 +598,16 @@ def test_the_agent_of_a_vanished_launcher_keeps_no_port(
 
 
 @LEAVES_FILES_OPEN
+def test_a_port_that_a_later_start_needs_outlasts_a_command(
+    site: Path, port: int, tmp_path: Path
+) -> None:
+    (tmp_path / "go").touch()
+    processes.start(site, PLAIN | {"keeps_ports": True})
+    wait_until(lambda: processes.state(site) == "finished")
+    assert ports.reserve([port]) is None
+
+
+@LEAVES_FILES_OPEN
 @pytest.mark.parametrize(
     ("hosts", "gpus", "visible", "seen"),
     [

@@ -58,7 +58,12 @@ def measure_links(nodes: list[Node]) -> link_probe.FirstHost:
         words = [f"--port={record.port}", f"--sites={len(record.hosts)}"] if node is first else []
         if record.loopback and node.host == record.first_host:
             words.append(f"--coordinator={record.loopback}")
-        return node.command() | {"module": link_probe.__name__, "words": words, "gpus": None}
+        return node.command() | {
+            "module": link_probe.__name__,
+            "words": words,
+            "gpus": None,
+            "keeps_ports": node is first,  # the run's port must outlast the probe
+        }
 
     probing = [first, *others]
     _start(probing, command_of)
@@ -137,4 +142,5 @@ def _result(nodes: list[Node], name: str, *, shows_output: bool) -> str:
                     if state not in processes.FAILED or not said:
                         said = "has ended before anything was measured"
                     kind = ConfigError if state == "refused" else RunFailed
-                    raise kind(f"{node.label}: {said}. {_NOTHING_KEPT}")
+                    full_stop = "" if said.endswith((".", "?", "!")) else "."
+                    raise kind(f"{node.label}: {said}{full_stop} {_NOTHING_KEPT}")

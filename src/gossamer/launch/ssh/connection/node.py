@@ -16,7 +16,7 @@ from gossamer.core.units import format_duration
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.processes.rank_launchers import ranks_started_by
 from gossamer.launch.ssh.connection.login import ConnectionLost, Login
-from gossamer.launch.ssh.host import agent, authorized_keys, folders, gpus, processes
+from gossamer.launch.ssh.host import agent, authorized_keys, folders, gpus, ports, processes
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
 
@@ -141,6 +141,8 @@ class Node:
 
     def start(self, command: processes.Command | None = None) -> None:
         """Run `gossamer start` on the host, with its own `command` unless another is given."""
+        if self.index is None and self.record.port:
+            self.call_host(ports.reserve, [self.record.port])  # a killed one has lost its port
         self.offset = self.call(processes.start, command or self.command())
         if self.index is None:
             self.admit_tunnels()

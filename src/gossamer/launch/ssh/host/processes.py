@@ -67,6 +67,7 @@ class Command(TypedDict):
         gpus: None for the coordinator.
         is_tunnelled: it reaches the coordinator by the tunnel that is stored in its folder.
         module: runs in place of `gossamer start`, with the same arguments.
+        keeps_ports: the reserved ports stay with this login, as a later start needs them.
     """
 
     words: list[str]
@@ -76,6 +77,7 @@ class Command(TypedDict):
     gpus: gpus.GpuRequest | None
     is_tunnelled: bool
     module: NotRequired[str]
+    keeps_ports: NotRequired[bool]
 
 
 class News(TypedDict):
@@ -110,7 +112,8 @@ def start(folder: Path, command: Command) -> int:
     words += command["words"]
     with ExitStack() as stack:
         # Only the keeper may hold them: the agent of a laptop that has vanished can stay for hours.
-        locks = [stack.enter_context(lock).fileno() for lock in ports.hand_over()]
+        reservations = [] if command.get("keeps_ports") else ports.hand_over()
+        locks = [stack.enter_context(lock).fileno() for lock in reservations]
         own_lock = try_lock(folder / LOCK)
         if own_lock is None:
             raise OSError(f"{folder} is in use; end its `gossamer start`")
