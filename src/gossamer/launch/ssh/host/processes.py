@@ -67,7 +67,7 @@ class Command(TypedDict):
         gpus: None for the coordinator.
         is_tunnelled: it reaches the coordinator by the tunnel that is stored in its folder.
         module: runs in place of `gossamer start`, with the same arguments.
-        keeps_ports: the reserved ports stay with this login, as a later start needs them.
+        keeps_ports: the reserved ports stay with this login, so none is free before a later start.
     """
 
     words: list[str]
@@ -111,7 +111,7 @@ def start(folder: Path, command: Command) -> int:
         variables["GOSSAMER_FORWARDS"] = str(folder / FORWARDS)
     words += command["words"]
     with ExitStack() as stack:
-        # Only the keeper may hold them: the agent of a laptop that has vanished can stay for hours.
+        # A run's keeper holds them alone, as the agent of a vanished laptop can stay for hours.
         reservations = [] if command.get("keeps_ports") else ports.hand_over()
         locks = [stack.enter_context(lock).fileno() for lock in reservations]
         own_lock = try_lock(folder / LOCK)
